@@ -1,6 +1,4 @@
-//! What the parts of a running agent share.
-//!
-//! Always holds: a clone is another handle of the same agent. Not here: making and starting the parts (`app`).
+//! Handles shared by the components of a running agent. Clones refer to the same agent.
 
 use std::sync::Arc;
 
@@ -17,28 +15,25 @@ use crate::{
     server_tls::{ClientTls, OwnSvid},
 };
 
-/// Handles of the parts.
 #[derive(Clone, Debug)]
 pub struct AgentContext {
-    /// What local APIs stand on.
+    /// State shared by the local APIs.
     pub local_api: LocalApiState,
     /// Entries, bundles and SVIDs that the agent serves.
     pub cache: AgentCache,
-    /// Up to where the disk agrees with that.
+    /// The position up to which the cache is persisted.
     pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
-    /// The agent's own SVID as TLS shows it.
+    /// The agent's own SVID, as presented in TLS.
     pub own_svid: OwnSvid,
-    /// Why servers do not accept the agent, while they do not.
+    /// The reason that servers currently reject the agent, if any.
     pub server_refusal: CurrentServerRefusal,
     pub servers: ServerClient,
-    /// Whether a stream of updates is open.
+    /// Whether an update stream is open.
     pub connected: Arc<watch::Sender<bool>>,
-    /// What is counted.
     pub metrics: Arc<Metrics>,
-    /// When the agent started.
     pub started_at: Timestamp,
-    /// Issued SVIDs, some of which are looked up in the audit log.
+    /// Issued SVIDs, a sample of which is checked against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
-    /// TLS towards servers.
+    /// TLS configuration for connections to servers.
     pub tls: ClientTls,
 }

@@ -1,13 +1,11 @@
-//! The agent's own SVID: attested once, renewed at half life, resumed after an outage.
+//! Manages the agent's own SVID: attests, renews at half of its TTL, resumes after an outage, and publishes the result
+//! to TLS.
 //!
-//! Responsible for: deciding which of these is due, doing it with whichever server answers, and
-//! publishing the result to TLS. Always holds: the key of every request is on disk before the
-//! request; an agent that cannot write to its disk keeps its identity, and only its key does not
-//! change; an expired SVID is no longer shown; when the trust domain denies this agent, its
-//! identity is removed from memory and disk, and for no other reason: servers that do not know the
-//! agent may have lost their data. Not here: the files (`store`), evidence (`attestation`), when it
-//! is shown (`attesting`), renewing (`renewing`), resuming (`resume`), what follows from a denial (`denial`), what is said
-//! when servers refuse (`refusal`), what failures mean for the next attempt (`attempts`).
+//! - The key for a request is on disk before the request is sent.
+//! - An agent that cannot write to disk keeps its identity, but does not rotate its key.
+//! - An expired SVID is never presented.
+//! - The identity is deleted from memory and disk only if the agent is banned or evicted. Servers that merely do not
+//!   know the agent may have lost their data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,84 +45,79 @@ mod resume;
 pub mod store;
 pub mod superseded;
 
-/// Pause after the first failure to renew, and the longest one.
+/// Backoff limits for failed renewals.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// Pause before an SVID that could not be kept is written again.
+/// Delay before retrying to save an SVID.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Why an agent ends until somebody does something about it.
+/// A failure that stops the agent and requires operator action.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalAgentError {
-    /// The trust domain has banned it.
     #[error(
         "{}: the trust domain has banned the agent {agent_id}",
         code::AGENT_BANNED
     )]
     Banned { agent_id: String },
-    /// The trust domain has evicted it, and a join token works once.
+    /// The agent was evicted, and its join token cannot be reused.
     #[error(
         "{}: the trust domain has evicted the agent {agent_id}; to attest again, it needs a new join token",
         code::AGENT_EVICTED
     )]
     Evicted { agent_id: String },
-    /// The server refused its evidence.
+    /// The server rejected the attestation evidence.
     #[error(
         "{}: the server refused the attestation: {reason}",
         code::JOIN_TOKEN_REFUSED
     )]
     Refused {
-        /// What the server said.
         reason: String,
     },
-    /// It has no identity and no evidence.
     #[error(
         "{}: the agent has no identity and nothing to attest with",
         code::NOTHING_TO_ATTEST_WITH
     )]
     NothingToAttestWith,
-    /// Its own files fail it.
     #[error("{}: the agent's identity cannot be saved", code::DISK)]
     Store(#[from] IdentityStoreError),
 }
 
-/// Gets the agent's own SVID, and keeps it valid.
+/// Obtains and renews the agent's own SVID.
 #[derive(Debug)]
 pub struct AgentSvidManager {
     pub host: Host,
     pub trust_domain: TrustDomain,
     pub store: IdentityStore,
-    /// How it attests, if it has evidence.
+    /// `None` if the agent has no evidence.
     pub attestor: Option<Box<dyn NodeAttestor>>,
-    /// Where that comes from: somebody may put a new token there.
+    /// The source of the evidence. An operator may place a new token there.
     pub evidence: AttestationEvidence,
-    /// Why servers do not accept it, while they do not.
+    /// The reason that servers currently reject the agent, if any.
     pub server_refusal: CurrentServerRefusal,
     /// The SVID that the agent presents to servers.
     pub own_svid: OwnSvid,
     pub servers: ServerClient,
-    /// The authorities by which it verifies servers.
+    /// The authorities used to verify servers.
     pub trust: ServerTrust,
-    /// How it gets a bundle when it has none that is valid.
+    /// Used to fetch a bundle when the agent has no valid one.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
-    /// TLS towards servers, for resuming.
+    /// TLS configuration for resumption.
     pub tls: ClientTls,
-    /// What workloads are served from.
     pub cache: AgentCache,
-    /// Number of the SVID that servers are shown. It rises with each new one, and is 0 while there is no valid one.
+    /// Version of the SVID presented to servers. Increases with each new SVID, and is 0 while there is no valid one.
     pub svid_version: watch::Sender<u64>,
-    /// The last number given: no two SVIDs have the same.
+    /// The last version assigned. Versions are never reused.
     pub last_svid_version: u64,
-    /// Whether servers say that another of its SVIDs is in use.
+    /// Signals that servers have seen a newer SVID of this agent.
     pub superseded_svid_watch: SupersededSvidWatch,
-    /// The serial of the SVID whose own key was certified again, because the disk took no other.
+    /// Serial of the SVID whose key was reused for renewal because a new key could not be saved.
     pub recertified_serial: Option<String>,
-    /// Looks some of them up in the audit log.
+    /// Checks a sample of the agent's SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
     pub metrics: Arc<Metrics>,
 }
 
-/// What to do for the agent's identity.
+/// The next action for the agent's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum IdentityStep {
     Attest,
@@ -133,14 +126,14 @@ enum IdentityStep {
     Wait(Timestamp),
 }
 
-/// How the present SVID stands with the bundle.
+/// The status of the current SVID under the trust bundle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum OwnSvidStatus {
     /// Peers accept it.
     Good,
-    /// Its authority is tainted: renew it at this time.
+    /// Its authority is tainted, so it must be renewed at this time.
     Tainted(Timestamp),
-    /// It expired, or its authority left the bundle: nobody accepts it.
+    /// Peers reject it, because it expired or its authority left the bundle.
     Refused,
 }
 
@@ -164,7 +157,7 @@ fn next_step(
     }
 }
 
-/// Shortens the pause after a failure, so that a server that comes back before the SVID expires is asked in time.
+/// Caps a retry delay, so that a server that recovers before the SVID expires is reached in time.
 fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Duration {
     let end = end.filter(|end| *end > now);
     end.map_or(pause, |end| {
@@ -172,13 +165,14 @@ fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Du
     })
 }
 
-/// The longest wait. Nothing wakes the agent when the clock is set forward, and servers refuse an expired SVID.
+/// Returns the maximum time between checks. A forward clock jump does not wake the agent, and servers reject an expired
+/// SVID.
 fn look_again(identity: Option<&StoredIdentity>) -> Duration {
     identity.map_or(Duration::MAX, |own| own.svid.validity().lifetime() / 20)
 }
 
-/// Waits until the SVID that is being renewed expires. No server accepts it then, so there is no use in waiting for
-/// answers: the agent has to resume with its key.
+/// Completes when the SVID being renewed expires. No server accepts it then, so the agent must stop waiting and resume
+/// with its key.
 async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Timestamp) {
     let Some(own) = identity.filter(|_| step == IdentityStep::Renew) else {
         return std::future::pending().await;
@@ -190,10 +184,10 @@ async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Time
 }
 
 impl AgentSvidManager {
-    /// Runs until the token is cancelled. Ends early only if a person must act.
+    /// Runs until `stop` is cancelled.
     ///
     /// # Errors
-    /// See [`FatalAgentError`].
+    /// Returns a [`FatalAgentError`] if operator action is required.
     pub async fn run(
         mut self,
         mut identity: Option<StoredIdentity>,
@@ -205,7 +199,7 @@ impl AgentSvidManager {
         let mut kept = true;
         loop {
             let now = self.host.clock.now();
-            // The disk refused it before: the agent needs it there after a restart.
+            // Retry a failed save: the agent needs the SVID after a restart.
             if let Some(own) = identity.as_ref().filter(|_| !kept) {
                 kept = self.keep(own);
             }
@@ -217,13 +211,13 @@ impl AgentSvidManager {
                 let tainted = Arc::clone(&state.tainted_authorities);
                 (state.denial, tainted, standing)
             };
-            // An SVID that servers refuse is withdrawn: whoever needs one then waits for the next.
+            // Withdraw an SVID that servers reject, so that its users wait for the next one.
             self.show(
                 identity
                     .as_ref()
                     .filter(|_| standing != OwnSvidStatus::Refused),
             );
-            // Banned or evicted: that ends the agent, unless it can attest as if it were new.
+            // A ban or eviction stops the agent, unless it can attest again.
             if let Some(denial) = denied {
                 self.reset_after_denial(denial, identity.take().as_ref())?;
                 continue;
@@ -241,14 +235,13 @@ impl AgentSvidManager {
                         identity = Some(fresh);
                         continue;
                     }
-                    // Its expiry is not a failure: without a pause, the next turn resumes what this one would have
-                    // renewed.
+                    // Expiry is not a failure: resume immediately instead of renewing.
                     Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
                         self.server_refusal.set(failure.refusal_reason());
                         let draw = draw_u64(self.host.entropy.as_ref());
                         let Some(pause) = attempts.pause_after(step, failure, draw)? else {
-                            // The servers may be unknown only because the bundle is old: ask for it at once.
+                            // The bundle may be too old to verify the servers, so fetch a new one now.
                             continue;
                         };
                         let end = identity.as_ref().map(|own| own.svid.validity().not_after);
@@ -263,7 +256,7 @@ impl AgentSvidManager {
             } else {
                 wait.min(SAVE_RETRY_DELAY)
             };
-            // The cache changes all the time. Only a denial or a taint concerns the agent's own SVID.
+            // The cache changes constantly, but only a denial or a taint affects the agent's own SVID.
             let news = |state: &AgentState| {
                 state.denial.is_some() || !Arc::ptr_eq(&state.tainted_authorities, &tainted)
             };
@@ -271,7 +264,7 @@ impl AgentSvidManager {
                 () = tokio::time::sleep(wait) => {}
                 changed = trust.changed() => {
                     if changed.is_err() { return Ok(()) }
-                    // Servers that the last bundle could not verify may be known now.
+                    // The new bundle may verify servers that the previous one could not.
                     attempts.bundle_recheck.clear();
                 }
                 () = self.superseded_svid_watch.wait_for_change() => {}
@@ -283,8 +276,7 @@ impl AgentSvidManager {
         }
     }
 
-    /// An SVID that servers do not accept any more, because another of this agent is in use, is
-    /// replaced before it is due.
+    /// Brings renewal forward if servers reject this SVID because they have seen a newer one.
     fn sooner_if_superseded(&mut self, step: IdentityStep, now: Timestamp) -> IdentityStep {
         let IdentityStep::Wait(at) = step else {
             self.superseded_svid_watch.reset();
@@ -311,7 +303,7 @@ impl AgentSvidManager {
         let Some(own) = identity else {
             return OwnSvidStatus::Good;
         };
-        // Certificates are verified by the second, and servers are more exact.
+        // Certificate verification has one-second resolution, but servers are more precise.
         if own.svid.validity().not_after < now {
             return OwnSvidStatus::Refused;
         }
@@ -323,9 +315,9 @@ impl AgentSvidManager {
         }
     }
 
-    /// Looks again when the present SVID expires, and now and then in case the clock is set.
+    /// Caps a wait at the SVID's expiry, and at one minute in case the clock jumps.
     fn bounded(&self, wait: Duration, identity: Option<&StoredIdentity>) -> Duration {
-        // An attempt that failed took its time.
+        // Read the clock again, since a failed attempt may have taken a while.
         let now = self.host.clock.now();
         let end = identity
             .map(|own| own.svid.validity().not_after)
@@ -336,8 +328,8 @@ impl AgentSvidManager {
         wait.min(end).min(Duration::from_secs(60))
     }
 
-    /// Presents the SVID to servers while they accept it. One that a wrong clock had ended is valid again once the
-    /// clock is right.
+    /// Presents or withdraws the SVID. One that appeared expired under a wrong clock is presented again once the clock
+    /// is corrected.
     fn show(&mut self, accepted: Option<&StoredIdentity>) {
         let is_shown = *self.svid_version.borrow() != 0;
         match accepted {
@@ -352,8 +344,8 @@ impl AgentSvidManager {
         self.metrics.agent_svid_expiry.set(end);
     }
 
-    /// Writes a new SVID, and returns whether that succeeded. If not, it is used all the same: its key is on disk,
-    /// so the agent can resume after a restart.
+    /// Saves a new SVID and returns whether that succeeded. An unsaved SVID is still used: its key is on disk, so the
+    /// agent can resume after a restart.
     fn keep(&self, identity: &StoredIdentity) -> bool {
         let kept = self.store.save(identity);
         if let Err(error) = &kept {
@@ -365,10 +357,9 @@ impl AgentSvidManager {
         kept.is_ok()
     }
 
-    /// Uses a new SVID from now on.
     fn adopt(&mut self, identity: &StoredIdentity, last: Option<&StoredIdentity>) {
         if last.is_some_and(|last| last.svid.spiffe_id() != identity.svid.spiffe_id()) {
-            // What the agent may serve was another's.
+            // The cached entries belonged to the previous agent ID.
             self.cache.update(AgentState::reset);
         }
         self.server_refusal.set(None);
@@ -380,7 +371,7 @@ impl AgentSvidManager {
         self.present(identity);
     }
 
-    /// Shows an SVID to servers from the next connection on, and makes new ones.
+    /// Presents the SVID on new connections, and reconnects.
     fn present(&mut self, identity: &StoredIdentity) {
         self.own_svid.set(Some(Arc::clone(&identity.svid)));
         self.servers.reconnect();
@@ -388,7 +379,7 @@ impl AgentSvidManager {
         self.svid_version.send_replace(self.last_svid_version);
     }
 
-    /// Does one step. `None` when the agent stops.
+    /// Performs one step. Returns `None` if the agent is stopping.
     async fn perform(
         &mut self,
         step: IdentityStep,
@@ -411,7 +402,7 @@ impl AgentSvidManager {
             if step == IdentityStep::Renew && matches!(done, Err(AttemptFailure::Overloaded(_))) {
                 fail_over_if_urgent(&self.servers, Urgency::Expiring);
             }
-            // The TLS error would only say that the server is unknown. Why it is, was found out before.
+            // Report the known cause instead of the generic TLS error.
             match (done, estranged) {
                 (Err(AttemptFailure::UnverifiedServer(_)), Some(refused)) => {
                     Err(AttemptFailure::RefusedByUnverifiedServer(refused))
@@ -421,16 +412,16 @@ impl AgentSvidManager {
         };
         tokio::select! {
             biased;
-            // An answer counts even if the SVID expired at the same moment.
+            // Prefer a response that arrives just as the SVID expires.
             done = doing => Some(done),
             () = lapsed => Some(Err(AttemptFailure::SvidExpired)),
             () = stop.cancelled() => None,
         }
     }
 
-    /// Asks what to trust when there is no bundle that is valid, or one by which servers cannot be
-    /// verified: authorities may have been rotated or revoked while the agent was away. If the trust-domain key was
-    /// replaced too, only a person can tell the servers from somebody else: returns what to say then.
+    /// Fetches a new bundle if the current one is invalid or cannot verify the servers, since authorities may have been
+    /// rotated or revoked while the agent was offline. If the trust-domain key was also replaced, only an operator can
+    /// distinguish the servers from an impostor, and the reason to report is returned.
     async fn ensure_trust(
         &self,
         is_doubtful: bool,

@@ -1,8 +1,7 @@
-//! The agent as a whole: made from a configuration, started, drained, stopped.
+//! The agent's lifecycle: start, drain and stop.
 //!
-//! Responsible for: putting the parts together, in an order in which a restarted agent serves what
-//! it had before it speaks to anybody. Always holds: every task belongs to the agent and ends with
-//! it; a problem that a person has to solve ends the agent with an error code. Not here: the parts.
+//! A restarted agent serves from its cache before it contacts a server. All tasks stop with the agent, and a problem
+//! that needs an operator stops it with an error code.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -39,41 +38,34 @@ mod process;
 
 pub use self::process::run_with_config_file;
 
-/// Why an agent does not start.
+/// A failure to start the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A directory or file of its own cannot be used.
     #[error("{}: {} cannot be used", code::DISK, path.display())]
     Disk {
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// Another agent uses the data directory.
     #[error("{}: another agent uses {}", code::DATA_DIR_FOREIGN, path.display())]
     DataDirInUse { path: PathBuf },
-    /// The data directory is not this agent's.
     #[error(
         "{}: the data directory belongs to another trust domain",
         code::DATA_DIR_FOREIGN
     )]
     TrustDomainMismatch(#[source] IdentityStoreError),
-    /// The identity on disk cannot be used.
     #[error("{}: the agent's identity cannot be read", code::DISK)]
     Identity(#[source] IdentityStoreError),
-    /// Servers could not be verified.
+    /// There is no way to verify servers.
     #[error("no server can be trusted")]
     Trust(#[from] TrustError),
-    /// A socket or address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The TLS library refused.
     #[error("TLS cannot be set up")]
     Tls(#[from] TlsConfigError),
 }
 
 impl StartError {
-    /// What the process should exit with, after sysexits.h.
+    /// Returns the process exit code, following sysexits.h.
     #[must_use]
     pub const fn exit_code(&self) -> u8 {
         match self {
@@ -86,28 +78,26 @@ impl StartError {
     }
 }
 
-/// Why an agent ended.
+/// A failure that stopped the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The configuration cannot be used.
     #[error(transparent)]
     Config(#[from] LoadError),
-    /// The log cannot be written as the configuration says.
+    /// The logging configuration is invalid.
     #[error("{code}: {0}", code = code::CONFIG_INVALID)]
     Log(LoggingError),
-    /// It did not start.
     #[error("the agent did not start")]
     Start(#[from] StartError),
-    /// It ends until somebody does something about it.
+    /// Operator action is required.
     #[error("the agent cannot go on")]
     Agent(#[from] FatalAgentError),
-    /// A part of it ended that must not.
+    /// A critical task failed.
     #[error("the task {task} of the agent failed: {message}")]
     Task { task: String, message: String },
 }
 
 impl RunError {
-    /// What the process should exit with, after sysexits.h.
+    /// Returns the process exit code, following sysexits.h.
     #[must_use]
     pub const fn exit_code(&self) -> u8 {
         match self {
@@ -121,11 +111,10 @@ impl RunError {
     }
 }
 
-/// An agent, to be started.
+/// Entry point for starting an agent.
 #[derive(Debug)]
 pub struct Agent;
 
-/// An agent that runs.
 pub struct RunningAgent {
     context: AgentContext,
     tasks: Tasks,
@@ -144,21 +133,20 @@ impl std::fmt::Debug for RunningAgent {
 }
 
 impl Agent {
-    /// Starts an agent: reads what it had, listens, and runs until it is stopped. Workloads are
-    /// served at once from what was on disk; see `RunningAgent::wait_until_ready` for the rest.
+    /// Starts an agent, which runs until it is stopped. Workloads are served from the disk cache immediately; see
+    /// `RunningAgent::wait_until_ready` for full readiness.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing runs then.
+    /// Returns a [`StartError`], in which case nothing is left running.
     pub async fn start(host: Host, config: Config) -> Result<RunningAgent, StartError> {
         let workload_attestors = WorkloadAttestors::from_options(&host, &config.workload);
         Self::start_with_attestors(host, config, workload_attestors).await
     }
 
-    /// The same with other workload attestors than those of the configuration: for machines
-    /// that are simulated, and for programs that embed an agent and bring their own.
+    /// Starts an agent with custom workload attestors, for simulations and embedding applications.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing runs then.
+    /// Returns a [`StartError`], in which case nothing is left running.
     pub async fn start_with_attestors(
         host: Host,
         config: Config,
@@ -196,11 +184,10 @@ impl Agent {
 }
 
 impl RunningAgent {
-    /// Waits until the agent has an identity, has heard everything from a server once, and can serve
-    /// workloads. Ends early, with the reason, when that can never be.
+    /// Waits until the agent has an identity and a complete update, and can serve workloads.
     ///
     /// # Errors
-    /// What a person must know.
+    /// Returns the failure if the agent stops first.
     pub async fn wait_until_ready(&mut self) -> Result<(), RunError> {
         tokio::select! {
             () = self.readiness.wait_until_ready() => Ok(()),
@@ -208,7 +195,7 @@ impl RunningAgent {
         }
     }
 
-    /// Waits until the agent cannot go on.
+    /// Waits for a fatal failure.
     pub async fn wait_for_failure(&mut self) -> RunError {
         failed(&mut self.failure, &self.tasks).await
     }
@@ -222,38 +209,36 @@ impl RunningAgent {
             .map(|svid| svid.spiffe_id().clone())
     }
 
-    /// Why servers do not accept the agent, and what to do about it, while they do not.
+    /// Returns the reason and remedy if servers currently reject the agent.
     #[must_use]
     pub fn server_refusal_message(&self) -> Option<String> {
         Some(self.context.server_refusal.get()?.to_string())
     }
 
-    /// What the agent serves from now.
+    /// Returns a snapshot of the agent's state.
     #[must_use]
     pub fn state(&self) -> Arc<AgentState> {
         self.context.cache.current()
     }
 
-    /// Follows what the agent serves from.
     #[must_use]
     pub fn watch_state(&self) -> watch::Receiver<Arc<AgentState>> {
         self.context.cache.watch()
     }
 
-    /// Follows up to where a restart would serve the same.
+    /// Watches the position up to which the cache would survive a restart.
     #[must_use]
     pub fn watch_saved_cache_position(&self) -> watch::Receiver<Option<SavedCachePosition>> {
         self.context.saved_cache_position.clone()
     }
 
-    /// Where the probes are served: the configured port 0 is a real one here.
+    /// Returns the bound address of the probes, with port 0 resolved.
     #[must_use]
     pub fn probes_address(&self) -> Option<&str> {
         self.probes.as_deref()
     }
 
-    /// Takes over what can change while the agent runs: the servers' addresses. Returns the
-    /// keys that need a restart to change.
+    /// Applies the reloadable settings (the server addresses). Returns the changed keys that require a restart.
     pub fn reload(&self, config: &Config, running_config: &Config) -> Vec<&'static str> {
         self.context
             .servers
@@ -261,7 +246,7 @@ impl RunningAgent {
         needs_restart(config, running_config)
     }
 
-    /// Stops: no new requests, time for those that run, then the end.
+    /// Stops accepting requests, lets running ones finish, and shuts down.
     pub async fn stop(self) {
         self.drain.start(self.grace);
         if !self.drain.wait_until_finished().await {
@@ -283,9 +268,9 @@ async fn failed(failure: &mut oneshot::Receiver<FatalAgentError>, tasks: &Tasks)
     }
 }
 
-/// The keys that differ and are read at the start only.
+/// Returns the changed keys that are read only at startup.
 fn needs_restart(new: &Config, running: &Config) -> Vec<&'static str> {
-    // Every field is named, so that a further one cannot be forgotten here.
+    // Destructure exhaustively, so that a new field cannot be overlooked.
     let Config {
         trust_domain,
         server_addresses: _,
@@ -349,8 +334,8 @@ fn needs_restart(new: &Config, running: &Config) -> Vec<&'static str> {
         .collect()
 }
 
-/// Runs an agent until `drain` begins or it cannot go on, and takes over each configuration that `reload`
-/// yields. `on_started` learns where to look whether it is ready.
+/// Runs an agent until `drain` starts or it fails, applying each configuration that `reload` yields. `on_started`
+/// receives the readiness handle.
 ///
 /// # Errors
 /// See [`RunError`].

@@ -1,8 +1,6 @@
-//! The agent's stable error codes, MM-2001 to MM-2999.
+//! The agent's stable error codes, MM-2001 to MM-2999, one per condition that an operator or script may handle.
 //!
-//! Responsible for: one constant per situation that a person or a script may
-//! have to act on. Always holds: a code is never reused and each stands in
-//! `docs/errors.md` (a test compares both). Not here: the texts of errors.
+//! Codes are never reused. A test checks that each is documented in `docs/errors.md`.
 
 use mintmark_runtime::codes;
 
@@ -13,11 +11,11 @@ codes! {
     HEADER_MISSING = 2001;
     /// A mandatory field of the request is empty or malformed.
     REQUEST_MALFORMED = 2002;
-    /// No registration entry matches the caller, or not for what it asked.
+    /// No registration entry matches the caller or the requested identity.
     NO_IDENTITY_ISSUED = 2003;
     /// The caller could not be attested.
     CALLER_NOT_ATTESTED = 2004;
-    /// The agent has not heard from a server yet.
+    /// The agent has not received an update from a server yet.
     NOT_SYNCED = 2005;
     /// The caller's user has too many open streams.
     TOO_MANY_STREAMS = 2006;
@@ -27,7 +25,7 @@ codes! {
     TOKEN_INVALID = 2008;
     /// The caller is entitled, but its SVID is not issued yet.
     SVID_NOT_ISSUED = 2009;
-    /// A secret was asked for by a name that means nothing to this caller.
+    /// The requested secret name is unknown for this caller.
     SECRET_UNKNOWN = 2010;
     /// The trust domain has banned this agent.
     AGENT_BANNED = 2011;
@@ -37,23 +35,23 @@ codes! {
     AGENT_NOT_RESUMED = 2013;
     /// The agent is shutting down.
     SHUTTING_DOWN = 2014;
-    /// The caller's user asks for new tokens too often.
+    /// The caller's user exceeded the rate limit for new tokens.
     TOO_MANY_TOKENS = 2015;
-    /// The caller is no broker, or not one that may ask this.
+    /// The caller is not a broker, or is not authorized for this request.
     BROKER_NOT_ALLOWED = 2016;
-    /// The workload that a broker names does not run here.
+    /// The workload that a broker references is not running on this node.
     WORKLOAD_NOT_FOUND = 2017;
-    /// A broker makes too many requests.
+    /// A broker exceeded its rate limit.
     TOO_MANY_BROKER_REQUESTS = 2018;
-    /// The configuration is not usable.
+    /// The configuration is invalid.
     CONFIG_INVALID = 2020;
     /// The server refused the join token.
     JOIN_TOKEN_REFUSED = 2021;
-    /// There is nothing to verify a server by.
+    /// There is no trust anchor for verifying servers.
     NO_TRUST_ANCHOR = 2022;
     /// A statement of the trust-domain key did not verify.
     STATEMENT_REFUSED = 2023;
-    /// No server answers.
+    /// No server is reachable.
     NO_SERVER = 2024;
     /// A socket or address cannot be listened on.
     CANNOT_LISTEN = 2025;
@@ -65,7 +63,7 @@ codes! {
     CACHE_DISCARDED = 2028;
     /// The agent has no identity and nothing to attest with.
     NOTHING_TO_ATTEST_WITH = 2029;
-    /// A server's answer contradicts what it may say.
+    /// A server returned an invalid response.
     SERVER_MISBEHAVED = 2030;
     /// A server issued an SVID that is not in the audit log.
     SVID_NOT_LOGGED = 2031;

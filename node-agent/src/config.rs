@@ -1,8 +1,6 @@
-//! The agent's configuration as it is written.
+//! The schema of the agent's configuration file.
 //!
-//! Responsible for: the keys of the file and their types. Always holds: an unknown key is an
-//! error; nothing is checked here beyond its type. Not here: what the values must fulfil
-//! together (`checked`).
+//! Unknown keys are errors. Only types are checked here; `checked` validates the values.
 
 use std::{
     ffi::OsString,
@@ -30,13 +28,13 @@ use self::{
     workload::{RawWorkload, present},
 };
 
-/// Why a configuration file cannot be used.
+/// A failure to load the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// It cannot be read as one.
+    /// The file is unreadable or malformed.
     #[error("{}: the configuration cannot be read", crate::code::CONFIG_INVALID)]
     File(#[from] ConfigError),
-    /// Its values cannot be run.
+    /// The file contains invalid values.
     #[error(transparent)]
     Faults(#[from] ConfigFaults),
 }
@@ -49,7 +47,7 @@ pub fn load(disk: &dyn Disk, path: &Path) -> Result<Config, LoadError> {
     completed(mintmark_runtime::config::load(disk, path)?)
 }
 
-/// The same for a file whose content was read already: it may be a pipe.
+/// Like [`load`], for content that was already read, for example from a pipe.
 ///
 /// # Errors
 /// See [`LoadError`].
@@ -68,7 +66,7 @@ pub fn runtime_dir() -> Option<PathBuf> {
     environment("XDG_RUNTIME_DIR").map(PathBuf::from)
 }
 
-/// A variable that is set to something.
+/// Returns an environment variable, unless it is unset or empty.
 #[expect(
     clippy::disallowed_methods,
     reason = "the environment is read by config"
@@ -85,11 +83,11 @@ pub struct RawConfig {
     pub trust_domain: Option<String>,
     /// `host:port` of the servers' API.
     pub server_addresses: Vec<String>,
-    /// For everything that is kept, but keys.
+    /// Directory for all persistent data except keys.
     pub data_dir: Option<PathBuf>,
-    /// For the agent's own key; not inside `data_dir`.
+    /// Directory for the agent's own key. Must be outside `data_dir`.
     pub keys_dir: Option<PathBuf>,
-    /// For the key of the sealed cache: on tmpfs by default, `"off"` for no cache on disk.
+    /// Directory for the cache key, on tmpfs by default. `"off"` disables the disk cache.
     pub cache_key_dir: Option<PathBuf>,
     /// The Workload API's socket.
     pub socket_path: Option<PathBuf>,
@@ -100,23 +98,23 @@ pub struct RawConfig {
     pub join_token_file: Option<PathBuf>,
     /// How to attest without a join token.
     pub attestation: RawAttestation,
-    /// The trust bundle to begin with: a SPIFFE bundle document or PEM.
+    /// The bootstrap trust bundle: a SPIFFE bundle document or PEM.
     pub trust_bundle_path: Option<PathBuf>,
-    /// The pin of the trust-domain key, in hex, as join lines have it.
+    /// The pin of the trust-domain key, in hex, as in the join command.
     pub trust_domain_key: Option<String>,
-    /// Where `/live`, `/ready` and `/metrics` are served; nowhere when unset.
+    /// Address for `/live`, `/ready` and `/metrics`. Disabled if unset.
     pub probes_address: Option<String>,
-    /// Over how long pushes that carry no new SVID are spread.
+    /// Window over which pushes without a new SVID are spread.
     pub push_splay: Option<DurationText>,
-    /// How long requests may still run when the agent stops.
+    /// Time allowed for running requests at shutdown.
     pub drain_grace: Option<DurationText>,
     /// Claims of foreign tokens that `ValidateJWTSVID` passes on.
     pub allowed_foreign_jwt_claims: Vec<String>,
-    /// The socket for brokers; there is none when unset.
+    /// The Broker API. Disabled if unset.
     pub broker: Option<RawBroker>,
     pub limits: RawLimits,
     pub workload: RawWorkload,
-    /// Volumes for pods, which need `workload.k8s`.
+    /// The CSI driver, which requires `workload.k8s`.
     #[serde(deserialize_with = "present")]
     pub csi: Option<RawCsi>,
     pub sds: RawSds,
@@ -140,22 +138,22 @@ pub struct RawLimits {
     pub connections: Option<usize>,
     /// Connections of one user.
     pub connections_per_uid: Option<usize>,
-    /// X.509-SVIDs that are held although no stream uses them.
+    /// X.509-SVIDs cached without an open stream.
     pub x509_svids: Option<usize>,
-    /// JWT-SVIDs that are held.
+    /// Cached JWT-SVIDs.
     pub jwt_svids: Option<usize>,
-    /// New JWT-SVIDs for the processes of one user, in each second.
+    /// New JWT-SVIDs per second, per user.
     pub jwt_svids_per_second_per_uid: Option<u32>,
     /// Open streams of one broker.
     pub streams_per_broker: Option<usize>,
-    /// Requests of one broker, in each second.
+    /// Requests per second, per broker.
     pub requests_per_second_per_broker: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawCsi {
-    /// What pods call the driver.
+    /// The driver name that pods reference.
     pub driver: Option<String>,
     /// The kubelet's `--root-dir`.
     pub kubelet_dir: Option<PathBuf>,

@@ -1,14 +1,11 @@
-//! A fresh key and the request for its certificate.
+//! Generates P-256 keys and PKCS#10 requests.
 //!
-//! Responsible for: P-256 keys and PKCS#10 requests. Always holds: each request has a key of
-//! its own; the request names the identity that is expected, though the server takes it from
-//! the entry. Not here: what comes of it.
+//! Each request has its own key. It names the expected identity, although the server takes the identity from the entry.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use zeroize::Zeroizing;
 
-/// Why no request could be made.
 #[derive(Debug, thiserror::Error)]
 #[error("a key or its certificate signing request cannot be made")]
 pub struct CsrError(#[from] rcgen::Error);
@@ -30,26 +27,26 @@ impl std::fmt::Debug for KeyWithCsr {
 }
 
 impl KeyWithCsr {
-    /// A new key, and a request for this identity.
+    /// Generates a key and a request for `id`.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// Fails on a cryptographic library error.
     pub fn for_id(id: &SpiffeId) -> Result<Self, CsrError> {
         Self::request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, Some(id))
     }
 
-    /// A new key, and a request that leaves the identity to the server.
+    /// Generates a key and a request that leaves the identity to the server.
     ///
     /// # Errors
-    /// When the cryptographic library refuses.
+    /// Fails on a cryptographic library error.
     pub fn without_id() -> Result<Self, CsrError> {
         Self::request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, None)
     }
 
-    /// A request with a key that exists.
+    /// Builds a request for an existing key.
     ///
     /// # Errors
-    /// When it is not a PKCS#8 key.
+    /// Fails if `pkcs8` is not a valid PKCS#8 key.
     pub fn from_pkcs8(pkcs8: &[u8], id: Option<&SpiffeId>) -> Result<Self, CsrError> {
         Self::request(&KeyPair::try_from(pkcs8)?, id)
     }

@@ -1,8 +1,6 @@
-//! How the agent refuses a request.
+//! Builds and classifies gRPC statuses. Each carries a stable code, in the message and as a `google.rpc.ErrorInfo`.
 //!
-//! Responsible for: gRPC statuses with a stable code, in the text for people and as a
-//! `google.rpc.ErrorInfo` for programs. Always holds: where SPIRE's clients compare text, its words
-//! come first; no internal detail leaks. Not here: when to refuse.
+//! Where SPIRE's clients match on the message, SPIRE's wording comes first. Internal details are never exposed.
 
 use std::{error::Error as _, io, time::Duration};
 
@@ -16,9 +14,9 @@ use tonic::{Code, Status};
 
 use crate::{cache::state::AgentDenial, code};
 
-/// What a server says to an agent of which it has seen a newer SVID.
+/// Error code for an agent whose SVID was superseded by a newer one.
 pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
-/// What a server says to an agent whose SVID does not verify there.
+/// Error code for an agent SVID that the server cannot verify.
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
 /// The code of a request that a server shed.
 const OVERLOADED_CODE: &str = "MM-1311";
@@ -29,7 +27,7 @@ const ERROR_DOMAIN: &str = "mintmark";
 /// Domain of the reasons that the Broker API names.
 const SPIFFE_DOMAIN: &str = "spiffe.io";
 
-/// A status with a stable code behind the text.
+/// Builds a status with a stable code appended to the message.
 #[must_use]
 pub fn status_with_code(grpc_code: Code, code: code::Code, text: &str) -> Status {
     let message = format!("{text} ({code})");
@@ -40,7 +38,7 @@ fn with_details(grpc: Code, code: code::Code, message: String) -> Status {
     with_error_infos(grpc, message, &[(ERROR_DOMAIN, code.to_string())])
 }
 
-/// A status with a reason for programs in each of these domains.
+/// Builds a status with one `ErrorInfo` per (domain, reason).
 fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> Status {
     let infos = reasons.iter().map(|(domain, reason)| {
         to_any(&ErrorInfo {
@@ -57,21 +55,21 @@ fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> 
     Status::with_details(grpc, message, details.encode_to_vec().into())
 }
 
-/// A status with the causes that a transport hides behind its words.
+/// Formats a status, including the underlying transport errors.
 #[must_use]
 pub fn describe_with_causes(status: &Status) -> String {
     let words = format!("{:?}: {}", status.code(), status.message());
     append_causes(words, status)
 }
 
-/// Whether a call failed because no authority that this agent knows signed the server's certificate.
+/// Returns true if the server's certificate was signed by an unknown authority.
 #[must_use]
 pub fn is_unknown_authority(status: &Status) -> bool {
     tls_error(status) == Some(&Error::InvalidCertificate(CertificateError::UnknownIssuer))
 }
 
-/// Whether a server does not accept the SVID that this agent showed. It accepts another one, if the agent can prove that
-/// it is the same agent.
+/// Returns true if the server rejected this agent's SVID. The agent can get another by proving that it is the same
+/// agent.
 #[must_use]
 pub fn is_svid_rejected(status: &Status) -> bool {
     matches!(
@@ -80,29 +78,29 @@ pub fn is_svid_rejected(status: &Status) -> bool {
     )
 }
 
-/// Whether the agent's SVID does not verify at a server, which may know other authorities than the agent does.
+/// Returns true if the server could not verify the agent's SVID, for example because it knows different authorities.
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
     mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
 }
 
-/// Whether a call failed because the server did not show that it is one, for whatever reason.
+/// Returns true if the server's certificate failed verification for any reason.
 #[must_use]
 pub fn is_server_unverified(status: &Status) -> bool {
     matches!(tls_error(status), Some(Error::InvalidCertificate(_)))
 }
 
-/// Whether a call failed because the server did not accept the certificate that it was shown.
+/// Returns true if the server rejected the client certificate.
 #[must_use]
 pub fn is_certificate_rejected(status: &Status) -> bool {
     matches!(tls_error(status), Some(Error::AlertReceived(_)))
 }
 
-/// What TLS made of a connection, if that is why a call failed.
+/// Returns the TLS error that caused a call to fail, if any.
 fn tls_error(status: &Status) -> Option<&Error> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
     causes.find_map(|cause| match cause.downcast_ref::<io::Error>() {
-        // Its own source is that of the error inside, which would be passed over.
+        // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
         Some(error) => error
             .get_ref()
             .and_then(|inner| inner.downcast_ref::<Error>()),
@@ -110,7 +108,7 @@ fn tls_error(status: &Status) -> Option<&Error> {
     })
 }
 
-/// The stable code in a status that a server or an agent of ours sent.
+/// Extracts the Mintmark error code from a status.
 #[must_use]
 pub fn mintmark_error_code(status: &Status) -> Option<String> {
     RpcStatus::decode(status.details())
@@ -141,7 +139,7 @@ pub fn overload_delay(status: &Status) -> Option<Duration> {
     retry_after(status).filter(|_| mintmark_error_code(status).as_deref() == Some(OVERLOADED_CODE))
 }
 
-/// Whether a server's refusal means that the trust domain denies this agent.
+/// Returns the denial if the status reports that this agent is banned or evicted.
 #[must_use]
 pub fn agent_denial(status: &Status) -> Option<AgentDenial> {
     if !matches!(
@@ -157,8 +155,8 @@ pub fn agent_denial(status: &Status) -> Option<AgentDenial> {
     }
 }
 
-/// The caller has no identity, or not the one it asked for: one answer for both, so that it
-/// tells nothing about other workloads (WLA-32). SPIRE's phrase comes first: clients match it.
+/// The caller has no identity, or not the requested one. Both cases share one response, which reveals nothing about
+/// other workloads (WLA-32). SPIRE's phrase comes first because clients match on it.
 #[must_use]
 pub fn no_identity() -> Status {
     let message = format!(
@@ -169,7 +167,7 @@ pub fn no_identity() -> Status {
     with_details(Code::PermissionDenied, code::NO_IDENTITY_ISSUED, message)
 }
 
-/// A broker's request about a workload is refused, for a reason that the Broker API names (section 4.8).
+/// Rejects a broker's request with a reason defined by the Broker API (section 4.8).
 fn about_workload(grpc: Code, code: code::Code, reason: &str, text: &str) -> Status {
     // Clients may look at the first one only.
     let reasons = [
@@ -179,7 +177,7 @@ fn about_workload(grpc: Code, code: code::Code, reason: &str, text: &str) -> Sta
     with_error_infos(grpc, format!("{text} ({code})"), &reasons)
 }
 
-/// A broker does not name a workload as it should.
+/// A broker's workload reference is invalid.
 #[must_use]
 pub fn reference_invalid(text: &str) -> Status {
     let code = code::REQUEST_MALFORMED;
@@ -191,7 +189,7 @@ pub fn reference_invalid(text: &str) -> Status {
     )
 }
 
-/// A broker names a workload that is not there, or not any more.
+/// The workload that a broker references does not exist or has exited.
 #[must_use]
 pub fn workload_not_found(text: &str) -> Status {
     let text = format!("the workload is not found: {text}");
@@ -199,7 +197,7 @@ pub fn workload_not_found(text: &str) -> Status {
     about_workload(Code::NotFound, code, "WORKLOAD_NOT_FOUND", &text)
 }
 
-/// A workload has no identity that the broker may fetch. The answer is the same whether it has others.
+/// A workload has no identity that the broker may fetch. The response does not reveal whether it has others.
 #[must_use]
 pub fn workload_not_entitled() -> Status {
     let text =
@@ -208,13 +206,13 @@ pub fn workload_not_entitled() -> Status {
     about_workload(Code::PermissionDenied, code, "WORKLOAD_NOT_ENTITLED", text)
 }
 
-/// The caller is no broker, or not one that may ask this.
+/// The caller is not a broker, or is not authorized for this request.
 #[must_use]
 pub fn broker_not_allowed(text: &str) -> Status {
     status_with_code(Code::PermissionDenied, code::BROKER_NOT_ALLOWED, text)
 }
 
-/// A broker asks more often than it may.
+/// A broker exceeded its rate limit.
 #[must_use]
 pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
     let wait = wait.as_secs_f64();
@@ -223,7 +221,7 @@ pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
     status_with_code(Code::ResourceExhausted, code, &text)
 }
 
-/// The caller wants to act for a person who does not let it, or does not exist.
+/// The person has not delegated to the caller, or does not exist.
 #[must_use]
 pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
     let programs = programs.join(" or ");
@@ -234,7 +232,7 @@ pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
     with_details(Code::PermissionDenied, code::NO_IDENTITY_ISSUED, message)
 }
 
-/// This agent may serve nothing any more.
+/// This agent is banned or evicted.
 #[must_use]
 pub fn agent_denied(denial: AgentDenial) -> Status {
     let (code, what) = match denial {
@@ -245,7 +243,7 @@ pub fn agent_denied(denial: AgentDenial) -> Status {
     with_details(Code::PermissionDenied, code, message)
 }
 
-/// Nothing has been heard from a server yet.
+/// The agent has not received an update yet.
 #[must_use]
 pub fn not_synced() -> Status {
     status_with_code(
@@ -255,13 +253,13 @@ pub fn not_synced() -> Status {
     )
 }
 
-/// A field of the request cannot be used.
+/// A request field is invalid.
 #[must_use]
 pub fn malformed(text: &str) -> Status {
     status_with_code(Code::InvalidArgument, code::REQUEST_MALFORMED, text)
 }
 
-/// What the caller asked for is not offered.
+/// The requested feature is not supported.
 #[must_use]
 pub fn not_supported(feature: &str) -> Status {
     status_with_code(
@@ -271,14 +269,13 @@ pub fn not_supported(feature: &str) -> Status {
     )
 }
 
-/// The SVID is on its way.
+/// The SVID has not been issued yet.
 #[must_use]
 pub fn svid_not_ready(problem: &str) -> Status {
     let text = format!("the SVID is not issued yet: {problem}");
     status_with_code(Code::Unavailable, code::SVID_NOT_ISSUED, &text)
 }
 
-/// The agent goes away.
 #[must_use]
 pub fn shutting_down() -> Status {
     status_with_code(

@@ -1,8 +1,7 @@
-//! Reports whether the agent can serve its workloads.
+//! Marks the agent as not ready while it cannot serve its workloads.
 //!
-//! Responsible for: looking for each cause why they are not, and holding readiness back while it lasts. Always holds: a
-//! cause is told within [`CHECK_INTERVAL`], under a name of its own. Not here: sockets that are gone and the first update, which
-//! hold readiness back themselves; telling probes (`listeners`).
+//! Each cause is reported under its own name within [`CHECK_INTERVAL`]. Missing sockets and the first update register
+//! their own readiness conditions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +34,6 @@ use crate::{
 /// The longest time between two checks. Nothing signals a step of the wall clock, which can expire SVIDs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Watches one agent.
 #[derive(Debug)]
 pub struct HealthMonitor {
     clock: Arc<dyn Clock>,
@@ -48,12 +46,12 @@ pub struct HealthMonitor {
     lacks_svids: bool,
     /// The latest expiry of any workload SVID at the previous check.
     last_expiry: Option<Timestamp>,
-    /// What keeps the agent from being ready now.
+    /// The current causes of unreadiness.
     causes: BTreeMap<&'static str, PendingCondition>,
 }
 
 impl HealthMonitor {
-    /// Looks for the first time, so that an agent that cannot serve is at no moment ready.
+    /// Runs the first check immediately, so that an agent that cannot serve is never reported ready.
     #[must_use]
     pub fn new(
         context: &AgentContext,
@@ -67,7 +65,7 @@ impl HealthMonitor {
             server_refusal: context.server_refusal.clone(),
             needs_svids,
             readiness: readiness.clone(),
-            // The SVIDs of entries that were on disk expired there.
+            // If cached entries have no SVIDs, those expired while the agent was stopped.
             lacks_svids: true,
             last_expiry: None,
             causes: BTreeMap::new(),
@@ -76,7 +74,7 @@ impl HealthMonitor {
         health
     }
 
-    /// Goes on looking, and does so at once when the agent's `svid_version` changes.
+    /// Checks periodically, and whenever `svid_version` changes.
     pub fn start(self, svid_version: watch::Receiver<u64>, tasks: &Tasks) {
         tasks.spawn(
             "health",
@@ -90,7 +88,7 @@ impl HealthMonitor {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
-                // An agent that is denied has no identity any more, and goes on being denied.
+                // The sender is dropped when a denied agent loses its identity. Keep checking.
                 changed = identity.changed(), if changes => changes = changed.is_ok(),
                 Ok(()) = states.changed() => {}
                 Ok(()) = self.needs_svids.changed() => {}

@@ -1,7 +1,4 @@
-//! Interface for requesting SVIDs.
-//!
-//! Responsible for: the words of that exchange. Always holds: an error says whether trying
-//! again can help. Not here: the RPC (`server_client`), when to ask (`rotation`, `jwt_svids`).
+//! The interface for requesting SVIDs. Its errors indicate whether a retry can succeed.
 
 use std::time::Duration;
 
@@ -21,17 +18,17 @@ pub mod counting_issuer;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct X509Request {
     pub entry_id: EntryId,
-    /// The revision of it that this agent has.
+    /// The entry revision that this agent holds.
     pub entry_revision: u64,
     /// The certificate signing request, DER.
     pub csr: Vec<u8>,
 }
 
-/// What a server issued: certificates in DER, leaf first.
+/// An issued certificate chain in DER, leaf first.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IssuedChain {
     pub chain: Vec<Vec<u8>>,
-    /// Where the audit log has it, as the server says.
+    /// The audit log position reported by the server.
     pub leaf: Option<LeafPosition>,
 }
 
@@ -44,9 +41,7 @@ pub struct IssuedToken {
     pub authority_id: String,
     /// Its `iss`; empty if it has none.
     pub issuer: String,
-    /// When it was issued.
     pub issued_at: Timestamp,
-    /// When it ends.
     pub expires_at: Timestamp,
 }
 
@@ -58,17 +53,16 @@ impl std::fmt::Debug for IssuedToken {
     }
 }
 
-/// Why nothing was issued.
+/// A failure to issue an SVID.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct IssueError {
     pub code: Code,
-    /// What is the matter.
     pub message: String,
 }
 
 impl IssueError {
-    /// A caller asks for new tokens too often; no server was asked.
+    /// The caller exceeded the agent's token rate limit. No server was contacted.
     #[must_use]
     pub fn rate_limited(caller: &str, wait: Duration) -> Self {
         let wait = wait.as_secs_f64();
@@ -78,7 +72,6 @@ impl IssueError {
         }
     }
 
-    /// What a server said.
     #[must_use]
     pub fn from_server(code: Code, message: &str) -> Self {
         Self {
@@ -87,20 +80,20 @@ impl IssueError {
         }
     }
 
-    /// What a server said to a request, which its own log has by this name.
+    /// Converts a server's status, adding the request ID under which the server logged it.
     #[must_use]
     pub fn from_status(status: &tonic::Status, request: RequestId) -> Self {
         Self::from_server(status.code(), status.message()).with_request_id(request)
     }
 
-    /// The same with the name of the request.
+    /// Appends the request ID to the message.
     #[must_use]
     pub fn with_request_id(mut self, request: RequestId) -> Self {
         self.message.push_str(&format!(" (request {request})"));
         self
     }
 
-    /// No server answered in time.
+    /// No server responded in time.
     #[must_use]
     pub fn no_answer() -> Self {
         Self {
@@ -109,7 +102,7 @@ impl IssueError {
         }
     }
 
-    /// A server answered what it may not.
+    /// A server returned an invalid response.
     #[must_use]
     pub fn invalid_answer(problem: &str) -> Self {
         Self {
@@ -118,13 +111,13 @@ impl IssueError {
         }
     }
 
-    /// Why, in a word: the stable code if there is one, else the gRPC code.
+    /// Returns the stable error code if there is one, otherwise the gRPC code.
     #[must_use]
     pub fn reason(&self) -> String {
         find_error_code(&self.message).map_or_else(|| format!("{:?}", self.code), str::to_owned)
     }
 
-    /// Whether the server may answer otherwise soon, without anything being changed.
+    /// Returns true if an unchanged retry may succeed.
     #[must_use]
     pub const fn is_temporary(&self) -> bool {
         matches!(
@@ -136,7 +129,7 @@ impl IssueError {
                 | Code::Cancelled
                 | Code::Internal
                 | Code::Unknown
-                // What does not verify may do so with the next bundle.
+                // An SVID that fails verification may pass with the next bundle.
                 | Code::DataLoss
         )
     }
@@ -145,15 +138,13 @@ impl IssueError {
 /// Issues SVIDs for the registration entries of this agent.
 #[async_trait]
 pub trait SvidIssuer: Send + Sync + std::fmt::Debug {
-    /// Asks for X.509-SVIDs. The outer error concerns all of them, an inner one its item; the
-    /// answers are in the order of the items.
+    /// Requests X.509-SVIDs, and returns one result per item, in order. The outer error applies to the whole batch.
     async fn issue_x509(
         &self,
         items: Vec<X509Request>,
     ) -> Result<Vec<Result<IssuedChain, IssueError>>, IssueError>;
 
-    /// Asks for a JWT-SVID; it is verified before it is returned. With a person, it says that the entry's workload acts for
-    /// them.
+    /// Requests and verifies a JWT-SVID. With `person`, the token states that the workload acts on their behalf.
     async fn issue_jwt(
         &self,
         entry: &CachedEntry,

@@ -1,9 +1,7 @@
-//! The node agent: attests its node, keeps the SVIDs of local workloads fresh, serves them.
+//! The node agent: attests its node, caches and renews the SVIDs of local workloads, and serves them through the
+//! Workload API and SDS on a local socket.
 //!
-//! Responsible for: one node's identity, its cache of SVIDs and bundles, and the Workload API
-//! and secret discovery on a local socket. Always holds: a workload gets only what the entries
-//! that match it allow, and keeps getting it while servers are away. Not here: who is entitled
-//! to what, which the trust domain's servers decide.
+//! A workload receives only what its matching entries allow, and continues to be served while servers are unavailable.
 
 #![allow(
     missing_docs,
@@ -44,7 +42,7 @@ pub mod workload;
 pub mod workload_api;
 pub mod workload_secrets;
 
-/// What takes bytes from a server, for the fuzzer and its seeds alone.
+/// Parsers of server input, exported only for the fuzzer and its seeds.
 #[doc(hidden)]
 pub mod fuzzing {
     pub use crate::statement::{

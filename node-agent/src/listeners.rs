@@ -1,8 +1,6 @@
-//! The sockets that an agent listens on.
+//! Binds and serves the agent's public, admin, broker and kubelet sockets, and the probe address.
 //!
-//! Responsible for: binding the public socket, the private socket, those for brokers and the kubelet, and the probes, and
-//! what is served on each. Always holds: all are bound before any is served, so a start either fails
-//! whole or succeeds whole. Not here: the services.
+//! All are bound before any is served, so startup either succeeds or fails as a whole.
 
 use std::{io, sync::Arc};
 
@@ -48,20 +46,16 @@ use crate::{
     workload_secrets::{SecretFetcher, WorkloadSecretsService},
 };
 
-/// What the public socket offers to workloads.
 const PUBLIC_SERVICES: [&str; 3] = [WORKLOAD_API, SDS, WORKLOAD_SECRETS];
-/// What the private socket offers to operators.
 const ADMIN_SERVICES: [&str; 1] = [AGENT_ADMIN];
-/// What their socket offers to brokers.
 const BROKER_SERVICES: [&str; 1] = [BROKER_API];
 
-/// Whoever may enter the folder may connect: an operator can give it to the group of the brokers.
+/// Access is controlled by the directory, which an operator can assign to the brokers' group.
 const BROKER_MODE: SocketPermissions = SocketPermissions {
     socket: 0o666,
     directory: 0o700,
 };
 
-/// A socket or address cannot be listened on.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: cannot listen on {place}", code::CANNOT_LISTEN)]
 pub struct ListenError {
@@ -69,7 +63,7 @@ pub struct ListenError {
     source: io::Error,
 }
 
-/// Listeners that are bound and not served yet.
+/// Listeners that are bound but not yet serving.
 pub struct Listeners {
     public: Box<dyn Listener>,
     admin: Box<dyn Listener>,
@@ -86,10 +80,10 @@ impl std::fmt::Debug for Listeners {
 }
 
 impl Listeners {
-    /// Binds all of them.
+    /// Binds all listeners.
     ///
     /// # Errors
-    /// [`ListenError`]; none stays bound then.
+    /// Returns a [`ListenError`], in which case none stays bound.
     pub async fn bind(host: &Host, config: &Config) -> Result<Self, ListenError> {
         let listen = |place: String| move |source: io::Error| ListenError { place, source };
         let network = &host.network;
@@ -138,7 +132,7 @@ impl Listeners {
         })
     }
 
-    /// Where the probes are, with the real port.
+    /// Returns the bound address of the probes.
     #[must_use]
     pub fn probes_address(&self) -> Option<String> {
         self.probes
@@ -146,10 +140,10 @@ impl Listeners {
             .map(|listener| listener.local_address())
     }
 
-    /// Serves on all of them until the drain begins.
+    /// Serves on all listeners until draining starts.
     ///
     /// # Errors
-    /// When the TLS library refuses, which it never does in practice. Nothing is served then.
+    /// Fails, without serving anything, if the TLS configuration cannot be built. This does not happen in practice.
     pub fn serve(
         self,
         context: &AgentContext,
@@ -218,7 +212,7 @@ impl Listeners {
     }
 }
 
-/// Serves the kubelet, and the sockets that it asks for: they come out of the listener that this returns.
+/// Serves the CSI driver. The returned listener also yields connections to the sockets that the kubelet requests.
 fn serve_csi(
     context: &AgentContext,
     options: CsiOptions,
@@ -250,29 +244,27 @@ fn spawn_grpc(
     );
 }
 
-/// What each stream of a user may hold of its request, on average. Most requests are empty; Envoy describes
-/// itself in some tens of KiB.
+/// Average request memory allowed per stream. Most requests are empty, but Envoy's node metadata takes tens of KiB.
 const STREAM_BYTES: usize = 32 * 1024;
-/// Bytes of requests that one connection may have under way: as many streams as it may have, and one of
-/// the largest messages.
+/// Request bytes in flight per connection: enough for all of its streams and one maximum-size message.
 const CONNECTION_BYTES: usize = 8 * 1024 * 1024;
-/// Nothing on this machine is far away, so a client needs not send much ahead.
+/// Clients are local, so a small flow-control window suffices.
 const WINDOW: u32 = 64 * 1024;
 
-/// Every user of this machine reaches the public socket: what one of them makes the agent hold follows
-/// from how many connections and streams it may have.
+/// Derives the public socket's memory limits from the connection and stream limits, since every local user can reach
+/// it.
 fn limits(config: &Config) -> GrpcLimits {
     let limits = &config.limits;
     let places = cap_connections_to_fd_limit(limits.connections);
     let of_user = limits.connections_per_uid.max(limits.streams_per_uid);
     let bytes = |streams: usize| streams.saturating_mul(STREAM_BYTES);
-    // Not everybody is Envoy.
+    // Most clients are not Envoy.
     let all = bytes(limits.connections / 2);
     GrpcLimits {
         flow_control_window_bytes: WINDOW,
         connections: ConnectionLimits {
             max_connections: places,
-            // Nobody has all of them.
+            // One user may take at most half.
             max_connections_per_uid: limits.connections_per_uid.min(places / 2).max(1),
             max_request_bytes: all.max(8 * CONNECTION_BYTES),
             max_request_bytes_per_client: bytes(of_user).max(2 * CONNECTION_BYTES),
@@ -283,8 +275,7 @@ fn limits(config: &Config) -> GrpcLimits {
     }
 }
 
-/// The Workload API, secret discovery, secrets, and what lets a client find its way: health and
-/// reflection, which need no header.
+/// Routes for the Workload API, SDS and secrets, plus health and reflection, which need no security header.
 fn public_routes(context: &AgentContext, config: &Config) -> (Routes, ServiceHealth) {
     let workload_api = WorkloadApi::service(
         context.local_api.clone(),
@@ -322,7 +313,7 @@ fn admin_routes(context: &AgentContext, config: &Config) -> (Routes, ServiceHeal
     described(routes, &[descriptors::MINTMARK], &ADMIN_SERVICES)
 }
 
-/// Everything on the brokers' socket is for brokers only, health and reflection too.
+/// Builds the broker socket's server. All of its services, including health and reflection, are restricted to brokers.
 fn broker_server(
     options: &BrokerOptions,
     context: &AgentContext,
@@ -336,7 +327,7 @@ fn broker_server(
     let streams = config.limits.streams_per_broker;
     let limits = GrpcLimits {
         flow_control_window_bytes: WINDOW,
-        // A broker has one connection for all of its workloads, and asks about health and reflection there.
+        // A broker uses one connection for all of its workloads, plus health and reflection calls.
         max_concurrent_streams: u32::try_from(streams)
             .unwrap_or(u32::MAX)
             .saturating_add(16),

@@ -1,10 +1,7 @@
-//! Common base of the local APIs: attests callers, finds their identities, streams changes.
+//! The common base of the local APIs: attests callers, resolves their identities, and streams changes.
 //!
-//! Responsible for: attesting the caller of a request, deciding its identities from the present
-//! state, and the one loop by which every stream follows the state.
-//! Always holds: before every push, the process is looked at again and what it may have is decided
-//! again; the first message goes out at once and later ones only when they differ. Not here: what
-//! the messages look like (`workload_api`, `sds`), and for whom a broker asks (`represented_workload`).
+//! The caller is attested and authorized again before every push. The first message is sent immediately, and later ones
+//! only if they differ.
 
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 
@@ -41,31 +38,29 @@ const PENDING_GRACE: Duration = Duration::from_secs(2);
 /// default, so a message without it gives them another identity.
 const DEFAULT_IDENTITY_GRACE: Duration = Duration::from_secs(10);
 
-/// For how long a look at a process is good enough to give it something.
+/// How long a workload attestation remains valid for serving a response.
 const ATTESTATION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A stream of messages of one kind.
 pub type MessageStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
-/// What all local APIs share.
+/// State shared by all local APIs.
 #[derive(Clone, Debug)]
 pub struct LocalApiState {
     pub host: Host,
     pub cache: AgentCache,
     pub jwt_svid_cache: JwtSvidCache,
-    /// Whom to ask for more.
     pub issuer: Arc<dyn SvidIssuer>,
-    /// How many new tokens each user may have.
+    /// Per-user rate limit for new tokens.
     pub token_rate_limiter: Arc<RateLimiter>,
-    /// How often the log says something of a user's processes.
+    /// Per-user rate limit for log messages.
     pub caller_log_limiter: CallerLogLimiter,
     /// Attests the processes that connect.
     pub workload_attestors: WorkloadAttestors,
-    /// How many streams each user has.
+    /// Per-user limit on open streams.
     pub streams: StreamLimiter,
-    /// Over how long pushes that carry no new SVID are spread.
+    /// Window over which pushes without a new SVID are spread.
     pub push_splay: Duration,
-    /// When the agent goes away.
     pub drain: DrainWatch,
     pub metrics: Arc<Metrics>,
 }
@@ -76,18 +71,17 @@ pub struct AttestedCaller {
     peer: UnixPeer,
     selectors: Selectors,
     looked_at: tokio::time::Instant,
-    /// The workload for which it asks, if it is a broker.
+    /// The represented workload, if the caller is a broker.
     represents: Option<Box<RepresentedWorkload>>,
 }
 
 impl AttestedCaller {
-    /// The user it runs as.
     #[must_use]
     pub fn uid(&self) -> u32 {
         self.peer.uid
     }
 
-    /// The workload for which it asks, if it is a broker.
+    /// Returns the represented workload, if the caller is a broker.
     #[must_use]
     pub fn represented_workload(&self) -> Option<&ResolvedWorkload> {
         self.represents
@@ -95,7 +89,6 @@ impl AttestedCaller {
             .map(|represents| &represents.workload)
     }
 
-    /// By whom its new tokens are counted.
     #[must_use]
     pub fn jwt_rate_limit_key(&self) -> String {
         match &self.represents {
@@ -104,7 +97,7 @@ impl AttestedCaller {
         }
     }
 
-    /// What it is told when it may have nothing, or not what it asked for.
+    /// Returns the status for a caller that has no identity, or not the requested one.
     #[must_use]
     pub fn no_identity(&self) -> Status {
         match &self.represents {
@@ -113,7 +106,7 @@ impl AttestedCaller {
         }
     }
 
-    /// Its own selectors, and those of the workload for which it asks.
+    /// Returns the caller's selectors, and those of the represented workload.
     fn all_selectors(&self) -> (&Selectors, Option<&Selectors>) {
         let represented = self.represents.as_ref();
         (&self.selectors, represented.map(|one| &one.selectors))
@@ -127,7 +120,7 @@ impl AttestedCaller {
         own.iter().chain(represented).cloned().collect()
     }
 
-    /// Whether the process may be another program, or gone, since it was looked at.
+    /// Returns true if the attestation is old enough that the process may have exited or executed another program.
     #[must_use]
     pub fn is_stale(&self) -> bool {
         self.looked_at.elapsed() >= ATTESTATION_AGE_MAX
@@ -143,7 +136,7 @@ impl LocalApiState {
     /// Attests the process that sent a request.
     ///
     /// # Errors
-    /// `Unavailable` when it cannot be attested (SPIRE's answer; clients ask again).
+    /// Returns `Unavailable` if attestation fails, as SPIRE does. Clients retry.
     pub async fn attest_caller(&self, extensions: &Extensions) -> Result<AttestedCaller, Status> {
         let peer = extensions
             .get::<ConnectionInfo>()
@@ -162,7 +155,7 @@ impl LocalApiState {
     /// Attests a caller again.
     ///
     /// # Errors
-    /// As `Self::caller`.
+    /// See [`Self::attest_caller`].
     pub async fn reattest_caller(&self, caller: &mut AttestedCaller) -> Result<(), Status> {
         let looked_at = tokio::time::Instant::now();
         caller.selectors = self.attest(&caller.peer).await?;
@@ -197,10 +190,10 @@ impl LocalApiState {
         }
     }
 
-    /// What the caller may have now; at least one identity.
+    /// Returns the caller's current identities, of which there is at least one.
     ///
     /// # Errors
-    /// `PermissionDenied` when it may have nothing (WLE-21), `Unavailable` while nothing is known.
+    /// Returns `PermissionDenied` if it has none (WLE-21), or `Unavailable` before the first update.
     pub fn identities_for(
         &self,
         state: &AgentState,
@@ -224,7 +217,7 @@ impl LocalApiState {
         Ok(identities)
     }
 
-    /// Makes these identities those whose SVIDs a stream wants.
+    /// Registers a stream's demand for the SVIDs of these identities.
     pub fn request_svids(
         &self,
         demand: &mut Option<SvidRequestGuard>,
@@ -235,7 +228,7 @@ impl LocalApiState {
             .map(|identity| identity.entry.entry.id.clone())
             .collect();
         if !demand.as_ref().is_some_and(|demand| demand.is_for(&ids)) {
-            // The new wish comes before the old one ends, so that nothing is dropped between.
+            // Register the new demand before releasing the old one, so that no SVID is dropped in between.
             *demand = Some(self.cache.request_svids(ids));
         }
     }
@@ -253,8 +246,8 @@ impl LocalApiState {
         }
     }
 
-    /// Follows the state for one caller. `renderer` makes the message of a moment; it is called
-    /// again on every change that affects the caller, and the message is sent if it differs from the last.
+    /// Streams messages to one caller. `renderer` runs on every change that affects the caller, and its message is sent
+    /// if it differs from the last.
     pub fn stream_messages<R: MessageRenderer>(
         &self,
         caller: AttestedCaller,
@@ -272,20 +265,20 @@ impl LocalApiState {
     }
 }
 
-/// Makes a stream's message from what the caller may have.
+/// Builds a stream's messages from the caller's identities.
 pub trait MessageRenderer: Send + Sync + 'static {
     /// Message type of the stream.
     type Message: Clone + PartialEq + Send + Sync + 'static;
-    /// The message of this moment; `None` when it needs an SVID that is not there yet.
+    /// Builds the current message, or returns `None` if a required SVID is not available yet.
     ///
     /// # Errors
-    /// Ends the stream.
+    /// An error ends the stream.
     fn render(
         &self,
         state: &AgentState,
         identities: &[WorkloadIdentity],
     ) -> Result<Option<Self::Message>, Status>;
-    /// Whether the message shows the SVIDs, so that they must be there and fresh.
+    /// Returns true if the message contains SVIDs, which must then be issued and kept renewed.
     fn needs_svids(&self) -> bool;
 }
 
@@ -334,7 +327,7 @@ impl<R: MessageRenderer> StateFollower<R> {
                 RenderOutcome::Nothing => self.changed(None).await?,
                 RenderOutcome::Waiting(until) => self.changed(Some(until)).await?,
                 RenderOutcome::Message(message, serials) => {
-                    // The first message may have waited for long as well.
+                    // Even the first message may have waited long enough for the attestation to be stale.
                     let same = self.last.as_ref().map(|(_, before)| *before == serials);
                     if (same.is_some() || self.caller.is_stale())
                         && !self.may_push(same.unwrap_or(false)).await?
@@ -349,7 +342,7 @@ impl<R: MessageRenderer> StateFollower<R> {
         }
     }
 
-    /// Looks at the present state.
+    /// Renders the current state.
     fn look(&mut self) -> Result<RenderOutcome<R::Message>, Status> {
         let state = self.changes.read(self.caller.watched_selectors());
         let identities = self.local_api.identities_for(&state, &self.caller)?;
@@ -390,9 +383,8 @@ impl<R: MessageRenderer> StateFollower<R> {
         (now < deadline).then(|| deadline.min(now + PENDING_GRACE))
     }
 
-    /// Before a push the process is looked at again: it may be gone, or be another program by
-    /// now. Pushes that carry no new SVID are spread. Returns whether the look that led to the
-    /// push still holds.
+    /// Attests the process again before a push, since it may have exited or executed another program. Pushes without a
+    /// new SVID are delayed by the splay. Returns true if the rendered message is still current.
     async fn may_push(&mut self, same_svids: bool) -> Result<bool, Status> {
         if same_svids && !self.splay.is_zero() {
             tokio::time::sleep(self.splay).await;

@@ -1,11 +1,12 @@
-//! Spot-checks that this agent's SVIDs are in the audit log.
+//! Spot-checks that this agent's SVIDs are in the audit log, to detect a server that signs without logging.
 //!
-//! Responsible for: noticing a server that signs outside the log. Always holds: whether an SVID is in the log is said by
-//! a checkpoint that the log's key signed, and which key that is by the trust-domain key; an SVID counts as missing only
-//! if its server names no place in the present log, or if no server proves it and at least one says that it is not there;
-//! nobody waits for this, and no SVID is withheld.
-//! Not here: the proof itself (`mintmark_tlog::offline`), and SVIDs that the agent attested for. SPIRE's answer to that has
-//! no room for a place in the log, and other servers accept an agent only with an SVID that the log has.
+//! - Inclusion is proven against a checkpoint signed by the log's key, which the trust-domain key authenticates.
+//! - An SVID counts as missing only if its server reports no position in the current log, or if no server proves
+//!   inclusion and at least one reports it absent.
+//! - Checks run in the background and never delay or withhold an SVID.
+//!
+//! SVIDs obtained by attestation are not checked. SPIRE's response has no field for a log position, and other servers
+//! accept an agent only if its SVID is in the log.
 
 use std::{
     cmp::Ordering,
@@ -34,27 +35,27 @@ use crate::{
     server_client::ServerClient,
 };
 
-/// One SVID in this many is looked up, and the first of each kind.
+/// One SVID in this many is checked, plus the first of each kind.
 const SAMPLE_ONE_IN: u64 = 16;
 /// The epoch of a cluster that was never restored.
 const FIRST_EPOCH: u64 = 1;
 /// The log signs a checkpoint each second.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// How often an SVID is asked for that no server could say anything of, and the pause in between.
+/// Number of attempts, and the delay between them, when no server gives a conclusive result.
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Why nobody can say whether the log of an earlier epoch had an SVID.
+/// The reason that SVIDs from an earlier epoch cannot be checked.
 const LOG_RESTORED_REASON: &str = "the log is another one since a restore";
 
-/// An SVID that is to be looked up.
+/// An SVID to check.
 #[derive(Clone, Debug)]
 struct ExpectedLeaf {
     hash: [u8; 32],
     leaf: LeafPosition,
 }
 
-/// The kinds of which one was looked up already.
+/// Whether the first SVID of each kind has been sampled.
 #[derive(Debug, Default)]
 struct SampledKinds {
     own: AtomicBool,
@@ -62,7 +63,7 @@ struct SampledKinds {
     jwt: AtomicBool,
 }
 
-/// Where issued SVIDs are noted. A clone notes for the same.
+/// Samples issued SVIDs for checking. Clones share the queue.
 #[derive(Clone, Debug)]
 pub struct AuditLogCheckQueue {
     entropy: Arc<dyn Entropy>,
@@ -70,7 +71,7 @@ pub struct AuditLogCheckQueue {
     metrics: Arc<Metrics>,
     wanted: mpsc::Sender<ExpectedLeaf>,
     begun: Arc<SampledKinds>,
-    /// The latest epoch that any server was in when an SVID was looked up.
+    /// The latest epoch reported by any server during a check.
     epoch: Arc<AtomicU64>,
 }
 
@@ -79,7 +80,6 @@ pub struct AuditLogCheckQueue {
 pub struct PendingAuditLogChecks(mpsc::Receiver<ExpectedLeaf>);
 
 impl AuditLogCheckQueue {
-    /// Nothing is noted yet.
     #[must_use]
     pub fn new(
         entropy: Arc<dyn Entropy>,
@@ -98,7 +98,7 @@ impl AuditLogCheckQueue {
         (receipts, PendingAuditLogChecks(due))
     }
 
-    /// Notes what was issued for workloads.
+    /// Submits workload X.509-SVIDs for sampling.
     pub fn add_chains<'i>(&self, issued: impl Iterator<Item = &'i IssuedChain>) {
         for one in issued {
             self.note_chain(&self.begun.x509, &one.chain, one.leaf);
@@ -109,23 +109,23 @@ impl AuditLogCheckQueue {
         self.note_svid(&self.begun.jwt, svid_hash_of_token(token), leaf);
     }
 
-    /// Notes an SVID of the agent's own.
+    /// Submits the agent's own SVID for sampling.
     pub fn add_own_svid(&self, chain: &[Vec<u8>], leaf: Option<LeafPosition>) {
         self.note_chain(&self.begun.own, chain, leaf);
     }
 
     fn note_chain(&self, begun: &AtomicBool, chain: &[Vec<u8>], leaf: Option<LeafPosition>) {
         let certificate = chain.first().map(Vec::as_slice).unwrap_or_default();
-        // What is not a certificate is refused elsewhere.
+        // A malformed certificate is rejected elsewhere.
         if let Ok(hash) = svid_hash_of_certificate(certificate) {
             self.note_svid(begun, hash, leaf);
         }
     }
 
-    /// Checks where the SVID is said to be, which costs nothing, and has some looked up, if nothing else is waiting.
+    /// Validates the reported log position of every SVID, and queues a sample for a full check if the queue is empty.
     ///
-    /// Servers of every release name the place. Nothing is issued while an epoch begins, so no honest server names an
-    /// earlier one than the agent has heard of.
+    /// Servers of every release report the position. Nothing is issued during an epoch change, so an honest server
+    /// never reports an older epoch than the agent has seen.
     fn note_svid(&self, begun: &AtomicBool, hash: [u8; 32], leaf: Option<LeafPosition>) {
         let Some(leaf) = leaf.filter(|leaf| leaf.epoch >= FIRST_EPOCH) else {
             return self.report(None, "the server did not say where it is");
@@ -140,13 +140,13 @@ impl AuditLogCheckQueue {
         }
     }
 
-    /// The latest epoch that the agent has heard of.
+    /// Returns the latest epoch known to the agent.
     fn epoch(&self) -> u64 {
         let (pushed, _) = self.cache.current().bundle_epoch_and_sequence();
         pushed.max(self.epoch.load(Relaxed))
     }
 
-    /// Says that an SVID is not in the log.
+    /// Reports an SVID that is missing from the log.
     fn report(&self, leaf: Option<LeafPosition>, problem: &str) {
         self.metrics.svids_missing_from_audit_log.inc();
         tracing::error!(
@@ -158,21 +158,21 @@ impl AuditLogCheckQueue {
     }
 }
 
-/// What a server says of an SVID.
+/// The result of checking an SVID with one server.
 #[derive(Debug)]
 enum CheckResult {
-    /// It proved that the log has it.
+    /// Inclusion was proven.
     Proved,
-    /// The log has something else there, or nothing.
+    /// The log has a different leaf at that position, or none.
     Missing(String),
-    /// Its log does not go so far, or its epoch is an earlier one. It may be behind.
+    /// The server's log is too short or from an earlier epoch. It may be lagging.
     Beyond(String),
-    /// It cannot say.
+    /// Inconclusive.
     Unknown(String),
 }
 
 impl CheckResult {
-    /// What counts more, of the answers of two servers.
+    /// Returns the more conclusive of two results.
     fn or(self, other: Self) -> Self {
         let weight = |answer: &Self| match answer {
             Self::Proved => 3,
@@ -188,20 +188,18 @@ impl CheckResult {
     }
 }
 
-/// Looks SVIDs up.
+/// Checks sampled SVIDs against the audit log.
 #[derive(Debug)]
 pub struct AuditLogChecker {
     pub servers: ServerClient,
-    /// What says which key the log has.
+    /// Authenticates the log's key.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
-    /// Where SVIDs are noted, and reported.
     pub audit_log_checks: AuditLogCheckQueue,
-    /// The last epoch that was asked for, and the key of its log.
+    /// The last epoch queried, and its log's key.
     pub log_key: Mutex<Option<(u64, String)>>,
 }
 
 impl AuditLogChecker {
-    /// Runs until `stop`.
     pub async fn run(self, mut pending_log_checks: PendingAuditLogChecks, stop: CancellationToken) {
         let looking = async {
             while let Some(wanted) = pending_log_checks.0.recv().await {
@@ -228,7 +226,7 @@ impl AuditLogChecker {
             CheckResult::Proved => {
                 self.audit_log_checks.metrics.svids_found_in_audit_log.inc();
             }
-            // A log that is still too short after minutes never had it.
+            // A log that is still too short after several minutes never contained the SVID.
             CheckResult::Missing(problem) | CheckResult::Beyond(problem) => {
                 self.audit_log_checks.report(Some(expected.leaf), &problem);
             }
@@ -241,7 +239,7 @@ impl AuditLogChecker {
         }
     }
 
-    /// Asks one server after the other until one proves it, those first that are not likely to have issued it.
+    /// Queries servers until one proves inclusion, starting with those least likely to have issued the SVID.
     async fn ask_all(&self, expected: &ExpectedLeaf) -> CheckResult {
         let mut said = CheckResult::Unknown("there is no server".to_owned());
         for server in self.servers.addresses_in_order().iter().rev() {
@@ -253,8 +251,8 @@ impl AuditLogChecker {
         said
     }
 
-    /// Asks once more, and first for the key of the log: if the cluster was restored twice from the same backup, the same
-    /// epoch has another log.
+    /// Refetches the log's key and queries again. If the cluster was restored twice from one backup, the same epoch has
+    /// a different log.
     async fn ask_anew(&self, expected: &ExpectedLeaf) -> CheckResult {
         let before = self.log_key.lock().await.take();
         for server in self.servers.addresses_in_order().iter().rev() {
@@ -303,7 +301,7 @@ impl AuditLogChecker {
         }
     }
 
-    /// A server has no such leaf. It is asked for its epoch again: the cluster may have been restored in the meantime.
+    /// Classifies a missing leaf, after refetching the server's epoch in case the cluster was just restored.
     async fn missing(
         &self,
         server: &Address,
@@ -344,17 +342,17 @@ impl AuditLogChecker {
     }
 }
 
-/// What it means that a server in this epoch does not have an SVID.
+/// Classifies the absence of an SVID on a server in `epoch`.
 fn absent(epoch: u64, expected: &ExpectedLeaf, problem: String) -> CheckResult {
     match epoch.cmp(&expected.leaf.epoch) {
         Ordering::Less => CheckResult::Beyond(problem),
         Ordering::Equal => CheckResult::Missing(problem),
-        // Whatever is issued from now on has to be in the new log.
+        // SVIDs issued from now on must be in the new log.
         Ordering::Greater => CheckResult::Unknown(LOG_RESTORED_REASON.to_owned()),
     }
 }
 
-/// Whether this proves that the log has the SVID.
+/// Verifies an inclusion proof for the SVID.
 fn check(proof: &str, key: &str, expected: &ExpectedLeaf) -> Result<(), String> {
     let key = NoteVerifier::parse(key).map_err(|error| error.to_string())?;
     let proof: OfflineProof = proof.parse().map_err(|error| format!("{error}"))?;

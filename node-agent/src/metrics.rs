@@ -1,7 +1,4 @@
-//! The agent's numbers, with their names.
-//!
-//! Responsible for: every metric of this crate. Always holds: names stand here only; none of
-//! them has a label that a workload could choose. Not here: serving them.
+//! All of the agent's metrics and their names. No label has a value that a workload could choose.
 
 use mintmark_runtime::metrics::svids::SvidMetrics;
 use prometheus_client::{
@@ -9,10 +6,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// What the names of all metrics begin with.
 pub const METRIC_PREFIX: &str = "mintmark_agent";
 
-/// What the agent counts.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     /// Entries that this agent may serve.
@@ -25,17 +20,17 @@ pub struct Metrics {
     pub streams: Gauge,
     /// Streams that brokers have open.
     pub broker_streams: Gauge,
-    /// What servers answered to requests for SVIDs.
+    /// Outcomes of SVID requests to servers.
     pub svids: SvidMetrics,
     /// Whether the stream to a server is open.
     pub connected: Gauge,
-    /// Whether a quorum stands behind that server.
+    /// Whether that server has a quorum.
     pub quorum_reachable: Gauge,
-    /// When the agent's own SVID ends, in seconds since 1970.
+    /// Expiry of the agent's own SVID, in Unix seconds.
     pub agent_svid_expiry: Gauge,
-    /// When the next workload SVID ends, in seconds since 1970; 0 without any.
+    /// Earliest expiry of a workload SVID, in Unix seconds, or 0 if there is none.
     pub next_svid_expiry: Gauge,
-    /// When the last update came, in seconds since 1970.
+    /// Time of the last update, in Unix seconds.
     pub last_update: Gauge,
     /// Messages sent to streams.
     pub stream_messages_sent: Counter,
@@ -49,19 +44,19 @@ pub struct Metrics {
     pub callers_denied: Counter,
     /// Requests of brokers.
     pub broker_requests: Counter,
-    /// Those that were refused, also because the caller is no broker.
+    /// Rejected broker requests, including those from non-brokers.
     pub broker_requests_refused: Counter,
     /// Updates that were refused.
     pub updates_refused: Counter,
-    /// Times the agent turned to another server.
+    /// Failovers to another server.
     pub failovers: Counter,
-    /// Times a server was asked because another had not answered yet.
+    /// Hedged requests sent because a server had not responded yet.
     pub hedged_calls: Counter,
     /// Secrets that Envoy refused.
     pub sds_nacks: Counter,
-    /// SVIDs that were looked up in the audit log, and are there.
+    /// SVIDs whose inclusion in the audit log was verified.
     pub svids_found_in_audit_log: Counter,
-    /// SVIDs that are not there.
+    /// SVIDs found to be missing from the audit log.
     pub svids_missing_from_audit_log: Counter,
 }
 

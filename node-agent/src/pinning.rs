@@ -1,10 +1,7 @@
-//! Pins the trust-domain key, and fetches trust bundles that it signed.
+//! Pins the trust-domain key, and fetches signed statements when the agent has no bundle that verifies servers.
 //!
-//! Responsible for: remembering which key speaks for the trust domain, from the configuration or
-//! learned over a verified connection, and asking for a statement when no bundle is valid, or none
-//! that verifies servers.
-//! Always holds: a configured pin is never replaced by a learned one; the position of statements
-//! only rises. Not here: verifying a statement (`statement`).
+//! The pin is configured, or learned over a verified connection. A configured pin is never replaced by a learned one,
+//! and the statement position never moves backward.
 
 use std::{
     io,
@@ -39,22 +36,23 @@ use crate::{
 
 mod saved_statement;
 
-/// After this many failures in a row an agent asks again what to trust, and then after each further multiple of it.
+/// The bundle is refetched after every multiple of this many consecutive failures.
 const RECHECK_AFTER_FAILURES: u32 = 5;
-/// After a pause of this length it asks in any case: authorities may have turned since it asked last, and one
-/// more question costs little.
+/// The bundle is also refetched after a delay this long, since authorities may have rotated and the request is cheap.
 const RECHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 
 /// Shortest delay before a shed request is retried, whatever the hint is.
 const SHED_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// How long a server that denies the agent may take to show that it is up to date. A denial does not wait for longer.
+/// Time allowed for a server that denies the agent to prove that it is up to date. A denial is delayed no longer than
+/// this.
 const FRESHNESS_PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether to ask what to trust, although the bundle at hand is valid: an agent that was away while
-/// authorities were rotated or revoked has one that verifies no server any more. It asks as soon as it meets
-/// such a server; when that brought nothing new, the server is a stranger to the trust domain too, and it asks
-/// after every fifth failure only, and after long pauses.
+/// Decides when to refetch a bundle that has not expired.
+///
+/// An agent that was offline during a rotation or revocation has a bundle that verifies no server, so the first
+/// unverifiable server triggers a fetch. If that yields nothing new, the server is not part of the trust domain, and
+/// the agent refetches only after every fifth failure and after long delays.
 #[derive(Debug, Default)]
 pub struct BundleRecheck {
     is_due: bool,
@@ -62,22 +60,21 @@ pub struct BundleRecheck {
 }
 
 impl BundleRecheck {
-    /// Whether to ask before the next attempt.
+    /// Returns true if the bundle should be fetched before the next attempt.
     #[must_use]
     pub const fn is_due(&self) -> bool {
         self.is_due
     }
 
-    /// Notes a failed attempt: how many failed in a row, whether it failed because the server cannot be verified,
-    /// and the pause before the next one. Returns true if the agent should ask for a new bundle at once instead of
-    /// pausing.
+    /// Records a failed attempt, given the number of consecutive failures and the planned delay. Returns true if the
+    /// agent should fetch a new bundle immediately instead of waiting.
     pub fn record_failure(
         &mut self,
         is_unverified_server: bool,
         failures: u32,
         pause: Duration,
     ) -> bool {
-        // A server that was verified meanwhile, whatever it answered, is not a stranger.
+        // Any verified server resets this, regardless of its response.
         self.in_vain = is_unverified_server && (self.in_vain || self.is_due);
         let at_once = is_unverified_server && !self.in_vain;
         let often = failures > 0 && failures.is_multiple_of(RECHECK_AFTER_FAILURES);
@@ -85,7 +82,7 @@ impl BundleRecheck {
         at_once
     }
 
-    /// A server was verified, or there is another bundle.
+    /// Resets the state after a server was verified or the bundle changed.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -99,7 +96,7 @@ struct StoredPin {
     sequence: u64,
 }
 
-/// The pin and the last statement's position. A clone is another handle of the same.
+/// The pin and the last statement's position. Clones share state.
 #[derive(Clone, Debug)]
 pub struct PinnedTrustDomainKey {
     host: Host,
@@ -112,7 +109,7 @@ pub struct PinnedTrustDomainKey {
 }
 
 impl PinnedTrustDomainKey {
-    /// Reads what was remembered. `anybody` is the TLS configuration that verifies nothing.
+    /// Loads the stored pin. `unverified_tls` must be the configuration that skips server verification.
     #[must_use]
     pub fn open(
         host: Host,
@@ -152,12 +149,11 @@ impl PinnedTrustDomainKey {
         self.configured_pin.or_else(learned)
     }
 
-    /// Gets a new bundle by a statement from whichever server gives one that verifies and is not older than
-    /// `seen`, the epoch and sequence of what servers sent. A server that is cut off from the others knows
-    /// nothing new; then the next one is asked.
+    /// Fetches a new bundle from any server whose statement verifies and is not older than `min_epoch_and_sequence`. A
+    /// partitioned server may have nothing new, so the next one is tried.
     ///
     /// # Errors
-    /// When there is no pin, no server answers, or no statement verifies and says anything new.
+    /// Fails if there is no pin, no server responds, or no statement is both valid and new.
     pub async fn fetch_newer_bundle(
         &self,
         servers: &ServerClient,
@@ -184,8 +180,7 @@ impl PinnedTrustDomainKey {
             let is_news = replaced.has_changed().unwrap_or(false);
             is_news.then_some(()).ok_or(StatementError::BundleUnchanged)
         };
-        // Whatever is wrong with one server's statement, another may give a good one. When most know nothing
-        // new, no other is waited for.
+        // After any invalid statement, try another server. Stop once a majority has nothing new.
         let by_other_key = Mutex::new(None);
         let judge = |server: &Address, error: &StatementError| {
             if let Some(error) = error.clone_if_signed_by_other_key() {
@@ -207,7 +202,7 @@ impl PinnedTrustDomainKey {
             servers.for_enrolment()
         };
         if let Err(error) = servers.call_any(ask, judge).await {
-            // A server that is down must not hide that the others have another key: only a person can help then.
+            // An unreachable server must not mask that the others use a different key, which needs an operator.
             let other = by_other_key.into_inner();
             return Err(other
                 .unwrap_or_else(PoisonError::into_inner)
@@ -243,7 +238,7 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// A connection to whoever is there; only a signed statement is taken from it.
+    /// Opens an unauthenticated channel, from which only a signed statement may be accepted.
     fn unverified(&self, address: Address) -> Channel {
         let tls = Some(Arc::clone(&self.unverified_tls.0));
         let target = DialTarget::Tcp { address, tls };
@@ -251,7 +246,7 @@ impl PinnedTrustDomainKey {
         create_channel(network, target, ChannelOptions::default())
     }
 
-    /// What servers can learn from that have lost a part of their past.
+    /// Returns the statement from which restored servers can recover lost authorities.
     #[must_use]
     pub fn saved_statement(&self) -> Option<GetStatementResponse> {
         self.kept.to_response()
@@ -263,14 +258,13 @@ impl PinnedTrustDomainKey {
         self.kept.log_vkey(epoch)
     }
 
-    /// The pin in the configuration.
     #[must_use]
     pub const fn configured_pin(&self) -> Option<TrustDomainKeyPin> {
         self.configured_pin
     }
 
-    /// Whether the pin is to be learned: none is known, or the cluster has another trust-domain key than the one that
-    /// was learned. `told` is the pin that servers tell, if they do.
+    /// Returns true if no pin is configured, and the learned one is missing or differs from `announced_pin`. That is
+    /// empty if servers announce none.
     #[must_use]
     pub fn should_learn_pin(&self, announced_pin: &[u8]) -> bool {
         let is_outdated =
@@ -278,14 +272,14 @@ impl PinnedTrustDomainKey {
         self.configured_pin.is_none() && self.pin().is_none_or(is_outdated)
     }
 
-    /// Whether the configuration pins another key than the cluster has; `told` is as above.
+    /// Returns true if servers announce a pin that differs from the configured one.
     #[must_use]
     pub fn is_configured_pin_outdated(&self, announced_pin: &[u8]) -> bool {
         !announced_pin.is_empty() && self.configured_pin.is_some_and(|pin| pin != announced_pin)
     }
 
-    /// Learns the pin over a connection that verified the server: then an outage longer than every bundle needs no
-    /// person.
+    /// Learns the pin over a verified connection, so that the agent can recover without an operator from an outage that
+    /// outlasts its bundle.
     pub async fn learn_pin(&self, verified_channel: Channel, min_epoch_and_sequence: (u64, u64)) {
         match self
             .statement(verified_channel, None, min_epoch_and_sequence)
@@ -302,12 +296,11 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Whether the servers belong to another cluster than the one that this agent knows, whose authorities are `current_trust`: a
-    /// trust domain was set up again, and a person gave the agent its bundle. Then what was learned of the earlier one is
-    /// forgotten.
+    /// Detects that the trust domain was recreated and an operator installed its new bundle. If so, discards what was
+    /// learned from the previous cluster, whose authorities are `current_trust`, and returns true.
     ///
-    /// A server of the same cluster that is behind shares at least the authority that signed its own SVID: with that the
-    /// connection has verified it.
+    /// A lagging server of the same cluster shares at least the authority that signed its own SVID, which verified the
+    /// connection.
     pub async fn reset_if_cluster_replaced(
         &self,
         servers: &ServerClient,
@@ -332,8 +325,8 @@ impl PinnedTrustDomainKey {
         true
     }
 
-    /// Whether the server that is asked first knows less than this agent, which has `seen` this epoch and sequence: an old
-    /// copy of its data may have taken the place of the newer ones.
+    /// Returns true if the preferred server's state is older than `min_epoch_and_sequence`, for example because its
+    /// data was rolled back.
     pub async fn is_server_behind(
         &self,
         servers: &ServerClient,
@@ -347,11 +340,11 @@ impl PinnedTrustDomainKey {
         matches!(answer, Ok(Err(StatementError::Outdated)))
     }
 
-    /// A server's epoch and the public key of its audit log, signed by the trust-domain key. The epoch may be
-    /// earlier than the one that the agent heard of, because that message was not signed.
+    /// Fetches a server's epoch and audit log key, signed by the trust-domain key. The epoch may be older than the one
+    /// that the agent last received, which was not signed.
     ///
     /// # Errors
-    /// When the server gives no statement that verifies.
+    /// Fails if the server returns no valid statement.
     pub async fn fetch_log_key(
         &self,
         verified_channel: Channel,
@@ -382,7 +375,7 @@ impl PinnedTrustDomainKey {
         asked.await.map(|(statement, _)| statement)
     }
 
-    /// The same with its signatures.
+    /// Fetches a verified statement together with its signed form.
     async fn signed_statement(
         &self,
         channel: Channel,
@@ -411,7 +404,7 @@ impl PinnedTrustDomainKey {
         let bytes = serde_json::to_vec_pretty(&known).unwrap_or_default();
         {
             let mut present = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-            // Another task may have remembered a later one meanwhile, and the position must never fall.
+            // Another task may have stored a later statement, and the position must never move backward.
             if (known.epoch, known.sequence) < (present.epoch, present.sequence) {
                 return;
             }

@@ -1,7 +1,6 @@
-//! Issuing through the servers: the seam [`SvidIssuer`] over their calls.
+//! Implements [`SvidIssuer`] with calls to the servers.
 //!
-//! Always holds: a token is handed on only if its verifiers will accept it and it says what was
-//! asked. Not here: which server is asked (`ServerClient::call`), verifying X.509-SVIDs (`rotation`).
+//! A token is returned only if it verifies and matches the request. `rotation` verifies X.509-SVIDs.
 
 use std::time::Duration;
 
@@ -30,17 +29,16 @@ use crate::{
 
 mod overload;
 
-/// How far clocks of server and agent may be apart before the agent mistrusts a token.
+/// Clock skew between server and agent that is tolerated when verifying a token.
 const LEEWAY: Duration = Duration::from_secs(60);
 
-/// Issues through the servers.
 #[derive(Clone, Debug)]
 pub struct RemoteIssuer {
     pub servers: ServerClient,
     /// The bundles that tokens are verified with.
     pub cache: AgentCache,
     pub host: Host,
-    /// Looks some of them up in the audit log.
+    /// Checks a sample of the SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
     pub retry_hints: RetryHints,
 }
@@ -159,7 +157,7 @@ impl RemoteIssuer {
         error
     }
 
-    /// Verifies a token as its verifiers will, and compares it with what was asked.
+    /// Verifies a token as a relying party would, and compares it with the request.
     fn check(
         &self,
         token: String,
@@ -193,10 +191,10 @@ impl RemoteIssuer {
     }
 }
 
-/// An item's answer as a result.
+/// Converts one item of a batch response.
 ///
 /// # Errors
-/// What the server said about the item.
+/// Returns the server's error for the item.
 pub fn issued_chain(item: issue_x509_response::Item) -> Result<IssuedChain, IssueError> {
     match (item.code, item.svid) {
         (0, Some(svid)) => Ok(IssuedChain {

@@ -1,9 +1,9 @@
-//! Keeps the workloads' X.509-SVIDs fresh: does what the plan says, and asks again.
+//! Issues and renews workload X.509-SVIDs by executing `rotation_plan`: generates keys, sends CSRs in batches, verifies
+//! the results and records failures.
 //!
-//! Responsible for: keys, certificate signing requests in batches, verifying what comes back,
-//! and noting what failed. Always holds: every SVID gets a key of its own that never leaves this
-//! process but to its workload and the sealed cache; nothing is published that a relying party
-//! would not accept; a failure leaves the present SVID in place. Not here: what is due (`rotation_plan`).
+//! - Each SVID has its own key, which is disclosed only to its workload and the sealed cache.
+//! - Only SVIDs that a relying party would accept are published.
+//! - A failure leaves the current SVID in place.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -38,11 +38,11 @@ use crate::{
     verify::{self, VerifiedChain},
 };
 
-/// The most requests in one batch; the protocol's own limit.
+/// Maximum requests per batch, as set by the protocol.
 pub const BATCH_MAX: usize = 500;
-/// The smallest batch that an overloaded server is asked for.
+/// Minimum batch size when a server is overloaded.
 const BATCH_MIN: usize = 10;
-/// Batches on their way at one time.
+/// Maximum batches in flight.
 const BATCHES_MAX: usize = 4;
 /// Additional batches for missing and expiring SVIDs, which must not wait behind routine renewals that
 /// an overloaded server has deferred.
@@ -50,18 +50,18 @@ const URGENT_BATCHES_MAX: usize = 2;
 /// Timers run on the monotonic clock, so a step of the wall clock or a suspend is noticed only this often.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What keeps SVIDs fresh.
+/// The task that issues and renews workload SVIDs.
 #[derive(Clone, Debug)]
 pub struct SvidRotation {
     pub host: Host,
     pub cache: AgentCache,
-    /// JWT-SVIDs, which are purged along.
+    /// Purged by the same loop.
     pub jwt_svid_cache: JwtSvidCache,
     pub issuer: Arc<dyn SvidIssuer>,
     pub metrics: Arc<Metrics>,
-    /// How many SVIDs to hold beyond those that are wanted.
+    /// Number of SVIDs to cache beyond those in use.
     pub cache_limit: usize,
-    /// Asks for a look at once: a server was reached again.
+    /// Triggers a new plan when a server becomes reachable again.
     pub loop_waker: LoopWaker,
     /// Whether any entry needs an SVID, for the health check.
     pub needs_svids: watch::Sender<bool>,
@@ -80,21 +80,19 @@ type TokenTrust = (
     Option<AgentDenial>,
 );
 
-/// One SVID on its way.
+/// An SVID request in flight.
 struct PendingSvid {
     entry: CachedEntry,
     key: KeyWithCsr,
     not_after: Option<Timestamp>,
 }
 
-/// What a batch brought.
 struct BatchResult {
     asked: Vec<PendingSvid>,
     answer: Result<Vec<Result<IssuedChain, IssueError>>, IssueError>,
 }
 
 impl SvidRotation {
-    /// Runs until the token is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let mut states = self.cache.watch();
         let mut planner = RotationPlanner::new(self.cache_limit);
@@ -246,8 +244,8 @@ impl SvidRotation {
             .set(next.map_or(0, Timestamp::unix_secs));
     }
 
-    /// An authority that left the bundle takes its SVIDs along: no peer accepts them any more. One that came
-    /// may verify what was refused for want of it.
+    /// Reacts to a bundle change. Drops SVIDs whose authority was removed, since no peer accepts them, and retries
+    /// those that a new authority may now verify.
     async fn follow_bundle(
         &self,
         state: &Arc<AgentState>,
@@ -260,10 +258,10 @@ impl SvidRotation {
             (Some(before), Some(now)) => {
                 before.x509.iter().any(|anchor| !now.x509.contains(anchor))
             }
-            // After a start: the SVIDs come from the disk, and nobody has checked them against this bundle yet.
+            // After a restart, SVIDs loaded from disk have not been checked against this bundle.
             (before, now) => before.is_none() && now.is_some(),
         };
-        // What did not verify for want of an authority is asked for again.
+        // Retry SVIDs that failed verification because of an unknown authority.
         self.forget_passing_failures(planner);
         *seen = now_bundle;
         if !shrank || state.svids.is_empty() {
@@ -299,7 +297,7 @@ impl SvidRotation {
         }
     }
 
-    /// Makes keys and requests for these entries, marks them as asked for, and asks.
+    /// Generates keys and CSRs for these entries, marks them as in flight, and returns the request's future.
     async fn prepare(
         &self,
         ids: &[EntryId],
@@ -334,7 +332,7 @@ impl SvidRotation {
         self.cache.with_progress(|progress| {
             progress
                 .in_flight
-                // Marked before the call, or the next plan would ask for them again.
+                // Mark them before the call, or the next plan would request them again.
                 .extend(made.iter().map(|(held, _)| held.entry.id.clone()));
         });
         let items: Vec<X509Request> = made.iter().map(|(held, key)| item(held, key)).collect();
@@ -359,7 +357,7 @@ impl SvidRotation {
         })
     }
 
-    /// Takes a batch in and returns how large the next ones may be.
+    /// Processes a batch's results and returns the next batch size.
     async fn take(&self, batch: BatchResult, size: usize) -> usize {
         let count = batch.asked.len();
         let now = self.host.clock.now();
@@ -370,8 +368,8 @@ impl SvidRotation {
             Err(error) if error.code == tonic::Code::ResourceExhausted
         );
         match batch.answer {
-            // The call failed, and with it nothing that is known of any entry: it may be that the agent's
-            // own SVID has ended. That passes when the agent is whole again.
+            // A failed call says nothing about individual entries. The agent's own SVID may have expired, for example,
+            // so treat the failure as transient.
             Err(error) => failed.extend(batch.asked.iter().map(|asked| FailedSvid {
                 passing: true,
                 ..FailedSvid::of(asked, error.clone())
@@ -384,7 +382,7 @@ impl SvidRotation {
                 failed.extend(batch.asked.iter().map(of));
             }
             Ok(answers) => {
-                // The check takes the requests along. If it breaks off, they are asked for again, with a pause.
+                // The check consumes the requests. If it is aborted, they are retried after a delay.
                 let error = IssueError::invalid_answer("the answer cannot be checked");
                 let of = |asked| FailedSvid::of(asked, error.clone());
                 let unchecked: Vec<FailedSvid> = batch.asked.iter().map(of).collect();
@@ -416,7 +414,7 @@ impl SvidRotation {
         }
         self.publish(accepted, &bundles, now);
         self.note_failures(failed, now);
-        // Small batches let an overloaded server answer at least some. Each success doubles them again.
+        // Small batches let an overloaded server complete at least some. Each success doubles the size again.
         if overloaded {
             (size / 2).max(BATCH_MIN)
         } else {
@@ -424,7 +422,7 @@ impl SvidRotation {
         }
     }
 
-    /// Publishes what was verified with these bundles.
+    /// Publishes SVIDs that were verified against `bundles`.
     fn publish(
         &self,
         accepted: Vec<(PendingSvid, VerifiedChain)>,
@@ -458,7 +456,7 @@ impl SvidRotation {
             .x509_svids_issued
             .inc_by(u64::try_from(svids.len()).unwrap_or(u64::MAX));
         self.cache.update(|state| {
-            // A bundle that changed meanwhile may lack the authority; what is not put is asked for again.
+            // The bundle may have lost the authority since. Dropped SVIDs are requested again.
             let same = Arc::ptr_eq(&state.bundles, bundles);
             for (arrival_number, svid) in svids {
                 let (entry_id, serial) = (svid.entry_id.clone(), svid.serial.clone());
@@ -495,8 +493,7 @@ impl SvidRotation {
                 progress.in_flight.remove(&id);
                 let renewing = not_after.is_some_and(|end| end > now);
                 let before = progress.attempts.get(&id);
-                // An entry that was deleted and came back, or an SVID that expired meanwhile, starts with short
-                // pauses again.
+                // The backoff resets if the entry was recreated or its SVID has expired.
                 let failures = before
                     .filter(|attempt| attempt.arrival_number == entry.arrival_number)
                     .filter(|attempt| attempt.is_renewal == renewing)
@@ -522,8 +519,8 @@ impl SvidRotation {
         }
     }
 
-    /// A server was reached again, or an authority is known: what failed for want of them is tried at
-    /// once, but for SVIDs that have time, so that a recovered server is not stormed.
+    /// Clears transient failures after a reconnect or bundle change, so that they are retried immediately. Entries that
+    /// still have an SVID keep their backoff, to avoid flooding a recovered server.
     fn forget_passing_failures(&self, planner: &mut RotationPlanner) {
         let state = self.cache.current();
         self.cache.with_progress(|progress| {
@@ -538,15 +535,15 @@ impl SvidRotation {
 /// An SVID that was not issued.
 struct FailedSvid {
     entry: CachedEntry,
-    /// When the present one ends.
+    /// Expiry of the current SVID.
     not_after: Option<Timestamp>,
     error: IssueError,
-    /// Whether it may pass by itself.
+    /// Whether the failure is transient.
     passing: bool,
 }
 
 impl FailedSvid {
-    /// One that the server answered, or answered badly.
+    /// Creates the failure for a rejected or invalid item.
     fn of(pending_svid: &PendingSvid, error: IssueError) -> Self {
         let passing = error.is_temporary();
         Self {

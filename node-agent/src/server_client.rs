@@ -1,10 +1,9 @@
 //! Client for all servers of the cluster, with failover.
 //!
-//! Responsible for: connections to servers, and calls on whichever of them answers. Always holds: a
-//! call goes to the server first that answered last, and its rules are those of `hedged_call`; a denial
-//! counts when most servers agree, or when no other server serves the agent; there is a new
-//! connection after the agent's SVID has changed; calls and the update stream share one server. Not here:
-//! the push stream (`sync`), whom to trust (`server_tls`).
+//! - A call goes first to the server that responded last, and follows the rules of `hedged_call`.
+//! - A denial takes effect if most servers agree, or if no other server serves the agent.
+//! - Connections are re-established when the agent's SVID changes.
+//! - Calls and the update stream use the same server.
 
 use std::{
     convert::Infallible,
@@ -53,7 +52,6 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
 /// add a handshake to its load. A pending call does not wait for this: it is hedged.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What is known of servers.
 #[derive(Debug, Default)]
 struct KnownServers {
     order: ServerOrder,
@@ -69,7 +67,7 @@ struct KnownServers {
 /// Creates the channel to a server.
 type Connector = Arc<dyn Fn(&Address) -> Channel + Send + Sync>;
 
-/// The servers. A clone is another handle of the same.
+/// A client for all servers. Clones share state.
 #[derive(Clone)]
 pub struct ServerClient {
     connect: Connector,
@@ -93,8 +91,7 @@ impl std::fmt::Debug for ServerClient {
 }
 
 impl ServerClient {
-    /// Servers at these addresses, reached with this TLS configuration. The first is drawn, so that
-    /// agents spread over servers.
+    /// Creates a client. The first server is chosen at random, to spread agents across servers.
     #[must_use]
     pub fn new(
         host: &Host,
@@ -143,7 +140,7 @@ impl ServerClient {
         look(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Changes the order, and counts when another server has become the first.
+    /// Changes the order, and counts a failover if the preferred server changed.
     fn reorder(&self, change: impl FnOnce(&mut ServerOrder)) {
         let turned = self.with(|known| {
             let before = known.order.all().first().cloned();
@@ -155,35 +152,35 @@ impl ServerClient {
         }
     }
 
-    /// Every server, the one that is asked first in front.
+    /// Returns all servers in order of preference.
     #[must_use]
     pub fn addresses_in_order(&self) -> Vec<Address> {
         self.with(|known| known.order.all().to_vec())
     }
 
-    /// The server that is asked first.
+    /// Returns the preferred server.
     #[must_use]
     pub fn current(&self) -> Option<Address> {
         self.with(|known| known.order.all().first().cloned())
     }
 
-    /// Asks this server first from now on.
+    /// Moves a server to the front of the order.
     pub fn prefer(&self, address: &Address) {
         self.reorder(|order| order.prefer(address));
     }
 
-    /// Asks this server last from now on.
+    /// Moves a server to the back of the order.
     pub fn deprioritize(&self, address: &Address) {
         self.reorder(|order| order.deprioritize(address));
     }
 
-    /// Takes the addresses from a changed configuration.
+    /// Replaces the configured addresses after a reload.
     pub fn set_configured_addresses(&self, configured: Vec<Address>) {
         self.reorder(|order| order.set_configured(configured));
         self.placement_changed.wake();
     }
 
-    /// Learns addresses from a server. What is not an address is left out.
+    /// Records the addresses that a server advertises, ignoring malformed ones.
     pub fn add_learned_addresses(&self, servers: &[String]) {
         let learned = servers.iter().filter_map(|text| text.parse().ok());
         let learned: Vec<Address> = learned.collect();
@@ -201,7 +198,7 @@ impl ServerClient {
         self.with(|known| known.ranking.round_trip(address))
     }
 
-    /// Makes all further calls on new connections: the agent's SVID changed.
+    /// Closes all connections, so that later calls present the agent's new SVID.
     pub fn reconnect(&self) {
         self.with(|known| known.connections.close_all());
     }
@@ -254,10 +251,10 @@ impl ServerClient {
         });
     }
 
-    /// Returns a handle whose calls wait much longer for a silent server before they try another.
+    /// Returns a handle whose calls wait much longer for an unresponsive server before they try another.
     ///
-    /// During a mass enrolment, a server that has queued the connection cannot be told from a frozen one. Each hedge
-    /// would add a handshake to the load, until none completes in time. An agent without an SVID can wait.
+    /// During a mass enrolment, a server that has queued the connection is indistinguishable from a frozen one. Each
+    /// hedge would add a handshake to the load, until none completes in time. An agent without an SVID can wait.
     #[must_use]
     pub fn for_enrolment(&self) -> Self {
         Self {
@@ -266,17 +263,16 @@ impl ServerClient {
         }
     }
 
-    /// Our own service on a server.
+    /// Returns a client for Mintmark's agent service on a server.
     #[must_use]
     pub fn agent_client(&self, address: &Address) -> AgentClient<Channel> {
         agent_client(self.channel(address))
     }
 
-    /// Makes a call on whichever server answers. It may be made on several: what it asks for must be
-    /// such that a repetition does no harm.
+    /// Makes a call on any available server. It may be sent to several, so it must be safe to repeat.
     ///
     /// # Errors
-    /// The first answer that another server would give too, else the last failure.
+    /// Returns the first error that any server would return, or otherwise the last failure.
     pub async fn call<T, F>(&self, call: impl Fn(Address) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -285,10 +281,10 @@ impl ServerClient {
         self.call_any(ask, classify_failure).await
     }
 
-    /// The same with other errors, of which `judge` says what they tell.
+    /// Like [`ServerClient::call`], with a custom error type and classifier.
     ///
     /// # Errors
-    /// As [`ServerClient::call`].
+    /// See [`ServerClient::call`].
     pub async fn call_any<T, E, F>(
         &self,
         send_request: impl Fn(Address) -> F,
@@ -319,8 +315,8 @@ impl ServerClient {
         call_with_hedging(servers, waits, send_request, classify_failure, observe).await
     }
 
-    /// Tells a slow server from a frozen one with a health check. If the server responds, it is working
-    /// on the call, and repeating the call elsewhere would only add load.
+    /// Distinguishes a slow server from a frozen one with a health check. If the server responds, it is working on the
+    /// call, and repeating the call elsewhere would only add load.
     async fn postpone_hedging(
         &self,
         server: &Address,
@@ -350,7 +346,7 @@ impl ServerClient {
         let before = connections();
         let answer = call(address.clone()).await;
         if answer.as_ref().is_err_and(is_about_identity) && connections() != before {
-            // The agent's SVID was renewed while the call was on a connection of the last.
+            // The agent's SVID was renewed while the call used a connection with the previous one.
             return call(address).await;
         }
         answer
@@ -369,7 +365,7 @@ impl ServerClient {
             }
             ServerObservation::Answered(took) => {
                 self.with(|known| known.response_times.record(took));
-                // A call that began before the agent moved must not bring it back.
+                // A call that started before the agent switched servers must not switch it back.
                 if asked_first != Some(server) || self.current().as_ref() == Some(server) {
                     self.prefer(server);
                     self.request_move(server);
@@ -406,7 +402,6 @@ pub fn agent_client(channel: Channel) -> AgentClient<Channel> {
     AgentClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
-/// What a failed call tells.
 fn classify_failure(server: &Address, status: &Status) -> CallFailure {
     let reason = || describe_with_causes(status);
     if is_server_failure(status) {

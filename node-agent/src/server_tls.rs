@@ -1,9 +1,7 @@
-//! TLS towards servers.
+//! The agent's TLS 1.3 configurations for connecting to servers.
 //!
-//! Responsible for: the two configurations of the agent: the usual one, in which the server proves
-//! to be one and the agent shows its SVID if it has one; and one that verifies nothing, for
-//! statements that prove themselves. Always holds: TLS 1.3; the usual one reads identity, trust
-//! and time again for each handshake. Not here: the verifier (`mintmark_identity::tls`).
+//! The normal one verifies the server and presents the agent's SVID, if any, rereading identity, trust and time for
+//! each handshake. The other verifies nothing, and is only for fetching signed statements.
 
 use std::sync::Arc;
 
@@ -20,12 +18,12 @@ use mintmark_identity::{
 };
 use mintmark_runtime::tls::ClientConfigSource;
 
-/// The agent's own SVID as TLS presents it; none before attestation.
+/// The agent's own SVID, as presented in TLS. Empty before attestation.
 #[derive(Clone, Debug, Default)]
 pub struct OwnSvid(Arc<ArcSwapOption<X509Svid>>);
 
 impl OwnSvid {
-    /// Presents this one from the next handshake on.
+    /// Sets the SVID for subsequent handshakes.
     pub fn set(&self, svid: Option<Arc<X509Svid>>) {
         self.0.store(svid);
     }
@@ -47,10 +45,10 @@ impl std::fmt::Debug for ClientTls {
     }
 }
 
-/// The usual configuration: the other side must be a server of this trust domain.
+/// Builds the normal configuration, which requires the peer to be a server of this trust domain.
 ///
 /// # Errors
-/// When the TLS library refuses, which it never does in practice.
+/// Fails if rustls rejects the configuration, which does not happen in practice.
 pub fn verified_server_tls(
     clock: Arc<dyn Clock>,
     own_svid: OwnSvid,
@@ -65,11 +63,11 @@ pub fn verified_server_tls(
     Ok(Arc::new(move || Arc::clone(&config)))
 }
 
-/// A configuration that takes anybody for a server. Nothing secret may be sent over it and
-/// nothing believed that comes from it, unless it proves itself.
+/// Builds a configuration that accepts any server. Never send secrets over it, and trust only signed data received from
+/// it.
 ///
 /// # Errors
-/// When the TLS library refuses, which it never does in practice.
+/// Fails if rustls rejects the configuration, which does not happen in practice.
 pub fn unverified_server_tls(clock: Arc<dyn Clock>) -> Result<ClientConfigSource, TlsConfigError> {
     let config = Arc::new(unverified_client_config(clock)?);
     Ok(Arc::new(move || Arc::clone(&config)))

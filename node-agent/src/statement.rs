@@ -1,9 +1,6 @@
-//! Statements of the trust-domain key: how an agent without a bundle that verifies servers gets one.
+//! Fetches and verifies statements of the trust-domain key, which give an agent a bundle when it cannot verify servers.
 //!
-//! Responsible for: asking a server for a statement and verifying it against the pin. Always
-//! holds: nothing in a statement is used before both signatures, the nonce, the trust domain and
-//! the position verified. Not here: the signatures (`mintmark_identity::statement`), when a
-//! statement is needed (`agent_svid`).
+//! No content is used until both signatures, the nonce, the trust domain and the position are verified.
 
 use std::sync::Arc;
 
@@ -23,53 +20,50 @@ use tonic::{Status, transport::Channel};
 
 use crate::code;
 
-/// The largest statement: a bundle with room to spare.
+/// Maximum statement size, with ample room for a bundle.
 const RESPONSE_MAX: usize = 1 << 20;
 
-/// Why a statement is not believed.
+/// The reason for rejecting a statement.
 #[derive(Debug, thiserror::Error)]
 pub enum StatementError {
-    /// No server gave one.
     #[error("no server gave a statement")]
     NoAnswer(#[from] Status),
     /// It is not signed by the trust-domain key.
     #[error("{}: the statement is not trusted", code::STATEMENT_REFUSED)]
     InvalidSignature(#[source] signed::StatementError),
-    /// It is signed and says what it must not.
+    /// The signature is valid, but the content is not.
     #[error("{}: the statement is not trusted: {reason}", code::STATEMENT_REFUSED)]
     Refused {
-        /// What is wrong with it.
         reason: &'static str,
     },
-    /// Whoever gave it knows less than this agent.
+    /// It is older than the agent's state.
     #[error(
         "{}: the statement is older than what this agent has seen",
         code::STATEMENT_REFUSED
     )]
     Outdated,
-    /// Nobody can be verified: the given bundle is too old, and there is no pin that a statement could be held against.
+    /// The bundle has expired, and there is no pin to verify a statement against.
     #[error(
         "{}: every authority in the trust bundle has expired, the last one at {until}: put a new bundle \
          (`mintmark bundle show` on a server) where trust_bundle_path says, and restart the agent",
         code::NO_TRUST_ANCHOR
     )]
     TrustBundleExpired {
-        /// When the last authority ended.
+        /// Expiry of the last authority.
         until: Timestamp,
     },
-    /// It tells of the bundle that the agent has.
+    /// It contains the bundle that the agent already has.
     #[error("it says nothing new")]
     BundleUnchanged,
 }
 
 impl StatementError {
-    /// It is not believed, for this reason.
     #[must_use]
     pub const fn refused(reason: &'static str) -> Self {
         Self::Refused { reason }
     }
 
-    /// The same error again, if another key than the pinned one signed the statement.
+    /// Clones the error if the statement was signed by a key other than the pinned one.
     #[must_use]
     pub fn clone_if_signed_by_other_key(&self) -> Option<Self> {
         match self {
@@ -80,7 +74,7 @@ impl StatementError {
         }
     }
 
-    /// Whether another key than the pinned one signed it.
+    /// Returns true if the statement was signed by a key other than the pinned one.
     #[must_use]
     pub const fn is_signed_by_other_key(&self) -> bool {
         matches!(
@@ -90,26 +84,26 @@ impl StatementError {
     }
 }
 
-/// What a statement says, verified.
+/// The verified content of a statement.
 #[derive(Clone, Debug)]
 pub struct VerifiedStatement {
-    /// Whom the cluster obeys now, with its bundle.
+    /// The authorities that the cluster currently trusts, with its bundle.
     pub trust: Arc<ClusterAuthorities>,
-    /// Epoch and sequence of it.
+    /// Epoch and sequence of the bundle.
     pub position: (u64, u64),
     /// The key that signed it.
     pub pin: TrustDomainKeyPin,
-    /// The public key of the audit log; empty from a server that does not say it.
+    /// The public key of the audit log. Empty if the server does not report it.
     pub log_vkey: String,
-    /// Whether it names the authorities that servers can take back after a restore. Earlier releases name none.
+    /// Whether it lists the authorities that servers can recover after a restore. Older releases list none.
     pub lists_authorities: bool,
 }
 
-/// Asks for a statement and verifies it. Without a `pin`, the connection must have verified the
-/// server, and the key that it shows is learned.
+/// Fetches and verifies a statement. Without a `pin`, the presented key is trusted, so the connection must have
+/// verified the server.
 ///
 /// # Errors
-/// When no server answers, or the statement does not verify or is older than `seen`.
+/// Fails if no server responds, or the statement is invalid or older than `min_epoch_and_sequence`.
 pub async fn fetch_statement(
     channel: Channel,
     entropy: &dyn Entropy,
@@ -128,7 +122,7 @@ pub async fn fetch_statement(
     exchanged.map(|(statement, _)| statement)
 }
 
-/// A question that only a new statement answers. A server that was restored learns from `last_known_statement` what it has lost.
+/// Builds a request with a fresh nonce. A restored server recovers lost authorities from `last_known_statement`.
 #[must_use]
 pub fn statement_request(
     entropy: &dyn Entropy,
@@ -141,10 +135,10 @@ pub fn statement_request(
     }
 }
 
-/// As `ask`, with the signed answer.
+/// Like [`fetch_statement`], but also returns the signed response.
 ///
 /// # Errors
-/// As for `ask`.
+/// See [`fetch_statement`].
 pub async fn fetch_signed_statement(
     channel: Channel,
     request: GetStatementRequest,
@@ -160,10 +154,10 @@ pub async fn fetch_signed_statement(
     Ok((verified, response))
 }
 
-/// Verifies the answer to a question that held `nonce`. Without a `pin`, the key that it shows is learned.
+/// Verifies the response to a request with `nonce`. Without a `pin`, the presented key is trusted.
 ///
 /// # Errors
-/// When it does not verify, or is older than `seen`.
+/// Fails if the statement is invalid or older than `min_epoch_and_sequence`.
 pub fn verify_statement_response(
     response: &GetStatementResponse,
     nonce: &[u8],

@@ -1,10 +1,8 @@
-//! Receives updates from a server over a stream.
+//! Maintains the update stream from one server: resumes at the agent's position, applies and acknowledges updates, and
+//! fails over when the server is stale, lagging or unreachable.
 //!
-//! Responsible for: keeping one stream to one server, resuming where the agent is, taking
-//! updates into the cache, acknowledging what is served and kept, and turning to another server
-//! when this one is stale, behind, or gone. Always holds: nothing is acknowledged before the
-//! denials that lead up to it are on disk; an update older than what the agent has seen is
-//! refused. Not here: what an update changes (`cache::state`).
+//! A position is acknowledged only after the denials leading up to it are on disk. Updates older than the agent's state
+//! are rejected.
 
 use std::{sync::Arc, task::Poll, time::Duration};
 
@@ -46,13 +44,13 @@ use crate::{
 
 pub mod convert;
 
-/// Messages to the server that may wait; acknowledgements supersede each other.
+/// Capacity of the outgoing queue. Each acknowledgement supersedes the previous one.
 const OUTGOING_QUEUE_LEN: usize = 4;
-/// How long a server may take to begin its answer.
+/// Timeout for the start of the server's response.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// By how much the agents of a stale server spread their search for another, at first.
+/// Initial jitter before the agents of a stale server search for another.
 const SERVER_SEARCH_JITTER: Duration = Duration::from_millis(500);
-/// The longest pause in that search.
+/// Maximum delay between search attempts.
 const SERVER_SEARCH_RETRY_MAX: Duration = Duration::from_secs(5);
 /// How long another server may take to show that it is not stale, in addition to the round trips.
 const SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -71,34 +69,32 @@ const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// A stream that ends after this long does not count against its server: servers limit the age of connections.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(60);
 
-/// Keeps the stream.
+/// The task that maintains the update stream.
 #[derive(Clone, Debug)]
 pub struct UpdateStream {
     pub host: Host,
-    /// This agent's trust domain.
     pub trust_domain: TrustDomain,
     /// State that updates are applied to.
     pub cache: AgentCache,
     pub servers: ServerClient,
-    /// What TLS shows.
     pub own_svid: OwnSvid,
-    /// Rises whenever the agent has a new SVID of its own; 0 while it has none that holds.
+    /// Increases with each new SVID of the agent. 0 while it has no valid one.
     pub svid_version: watch::Receiver<u64>,
-    /// Up to where the disk agrees with the cache.
+    /// The position up to which the cache is persisted.
     pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
-    /// Up to which bundle a restart would verify servers with the same.
+    /// The sequence up to which the trust bundle is persisted.
     pub saved_bundle_sequence: watch::Receiver<u64>,
-    /// Which identity servers do not accept, because another of this agent is in use.
+    /// Publishes the version of an SVID that servers reject as superseded.
     pub superseded_svid_version: watch::Sender<u64>,
-    /// Whom the agent believes.
+    /// The authorities used to verify servers.
     pub trust: ServerTrust,
-    /// How it gets a bundle when no server can be verified with the one it has.
+    /// Used to fetch a bundle when the current one verifies no server.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
-    /// The epoch whose servers were shown what this agent knows of the time before.
+    /// The last epoch whose servers were sent the agent's saved statement.
     pub last_statement_sent_epoch: u64,
     /// When all entries were last requested again to classify them.
     pub last_resync_at: Option<Instant>,
-    /// Why servers do not accept the agent. Cleared as soon as one does.
+    /// The reason that servers reject the agent. Cleared as soon as one accepts it.
     pub server_refusal: CurrentServerRefusal,
     /// Woken when a server was reached.
     pub rotation_waker: LoopWaker,
@@ -114,28 +110,25 @@ struct OpenStream {
     resumed_from: Option<ServerPosition>,
     outgoing: mpsc::Sender<pb::AgentMessage>,
     incoming: Streaming<pb::ServerMessage>,
-    /// A message that was read while looking whether the server is any good.
+    /// A message that was already read while probing the server.
     first: Option<pb::ServerMessage>,
 }
 
-/// Why a session ended.
 enum SessionEnd {
     /// The agent has a new SVID: the same server, a new connection.
     NewIdentity,
     /// Open another stream at once.
     Reopen,
-    /// The server can tell which of the cached entries are shared, but only by sending them all again.
+    /// Request all entries again, which is the only way to learn which of them are shared.
     Resync(Box<Connection>),
     /// Another server is fresher or nearer.
     Switch(Box<OpenStream>),
-    /// The servers went on from an earlier state, in this epoch. First they learn which authorities they have lost:
-    /// otherwise the agent would drop every SVID that these signed.
+    /// The servers were restored into this epoch. They must first recover their lost authorities, or the agent would
+    /// drop every SVID that those signed.
     Restored(u64),
-    /// The server is of no use now.
     Failed(Status),
-    /// The agent is denied; nothing more is to be heard.
+    /// The agent is banned or evicted.
     Denied,
-    /// The agent stops.
     Stopped,
 }
 
@@ -147,7 +140,7 @@ fn tell_silence(status: &Status) {
     );
 }
 
-/// Says once that another machine has this one's name.
+/// Warns once when another node joins with one of this node's aliases.
 fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
     if now.conflicting_agents.is_empty() || now.conflicting_agents == before.conflicting_agents {
         return;
@@ -208,12 +201,12 @@ impl UpdateStream {
                     if backoff.consecutive_failures() == 3 {
                         tell_silence(&status);
                     }
-                    // One side does not know the other's authority: it may have missed a rotation, and a signed
-                    // statement shows which.
+                    // One side does not know the other's authority and may have missed a rotation. A signed statement
+                    // shows which.
                     let is_doubtful =
                         is_unknown_authority(&status) || is_svid_unverifiable(&status);
                     doubt.record_failure(is_doubtful, backoff.consecutive_failures(), delay);
-                    // Servers do not believe an agent whose authority was revoked while it did not listen.
+                    // Servers reject an agent whose authority was revoked while it was disconnected.
                     let suspects =
                         !was_open && !self.cache.current().tainted_authorities.is_empty();
                     let asks = doubt.is_due() || suspects && !suspected;
@@ -249,7 +242,7 @@ impl UpdateStream {
         let end = self.listen(session, stop).await;
         self.servers.set_stream(None);
         self.set_connected(false);
-        // A server that takes the stream only to refuse it deserves longer and longer pauses.
+        // Keep backing off from a server that accepts the stream but sends no update.
         if self.cache.current().last_update_at != heard {
             backoff.reset();
         }
@@ -265,7 +258,7 @@ impl UpdateStream {
         end
     }
 
-    /// Waits as long as an overloaded server asks, and keeps the connection to it for the next attempt.
+    /// Waits for an overloaded server's retry hint, and keeps the connection to it for the next attempt.
     async fn wait_for_capacity(
         &self,
         hint: Duration,
@@ -303,8 +296,8 @@ impl UpdateStream {
         opened.ok().map(Box::new)
     }
 
-    /// A server that refuses the agent's stream may do so because the agent is denied. One that knows less than the
-    /// agent does proves nothing.
+    /// Converts a rejected stream into a denial if the agent is banned or evicted, unless the server's state is older
+    /// than the agent's.
     async fn or_denied(&self, end: SessionEnd) -> SessionEnd {
         if let SessionEnd::Failed(status) = &end
             && let Some(denial) = agent_denial(status)
@@ -319,7 +312,7 @@ impl UpdateStream {
         end
     }
 
-    /// Waits until the agent has another identity than the one that was denied. False if the agent ends.
+    /// Waits for a new identity after a denial. Returns false if the agent stops.
     async fn is_another(&mut self, stop: &CancellationToken) -> bool {
         tokio::select! {
             changed = self.svid_version.changed() => changed.is_ok(),
@@ -327,15 +320,15 @@ impl UpdateStream {
         }
     }
 
-    /// Waits before the next attempt. If `asks`, it first asks for a new bundle, and needs no pause if there is
-    /// one: pauses are for servers that cannot answer.
+    /// Waits before the next attempt. If `asks`, first fetches the bundle, and skips the delay if it is new. Backoff is
+    /// only for unavailable servers.
     async fn pause(&self, delay: Duration, asks: bool) {
         if !asks || !self.learned_trust().await {
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Asks for a bundle signed by the pinned trust-domain key. True if it brought anything new.
+    /// Fetches a bundle signed by the pinned trust-domain key. Returns true if it is new.
     async fn learned_trust(&self) -> bool {
         let told = self
             .pinned_trust_domain_key
@@ -347,15 +340,14 @@ impl UpdateStream {
         told.is_ok()
     }
 
-    /// Shows the servers of a new epoch the last statement of the epoch before, from which they learn what they
-    /// have lost.
+    /// Sends the previous epoch's last statement to restored servers, so that they can recover lost authorities.
     async fn show_past(&mut self, epoch: u64) {
         self.last_statement_sent_epoch = epoch;
         self.learned_trust().await;
     }
 
-    /// Whether the servers are of a cluster that was set up in the place of the one that this agent knows. That one knows
-    /// nothing of what the agent has seen, so its servers seem to be behind for ever.
+    /// Resets the agent if its cluster was replaced by a new one, whose servers would otherwise appear to be behind
+    /// forever. Returns true if it was.
     async fn reset_if_cluster_replaced(&self) -> bool {
         let Some(known) = self.cache.current().cluster_authorities.clone() else {
             return false;
@@ -389,8 +381,8 @@ impl UpdateStream {
         }
     }
 
-    /// Waits for an identity, then opens a stream to the first server that takes one. `None`
-    /// when the agent stops.
+    /// Waits for an identity, then opens a stream to the first server that accepts it. Returns `None` if the agent
+    /// stops.
     async fn open_any(&mut self, stop: &CancellationToken) -> Option<Result<OpenStream, Status>> {
         tokio::select! {
             known = self.svid_version.wait_for(|svid_version| *svid_version != 0) => {
@@ -408,7 +400,7 @@ impl UpdateStream {
         if let Err(status) = &opened
             && is_svid_rejected(status)
         {
-            // Told once, so that what follows has its pauses.
+            // Notify once per version, so that the replacement's backoff applies.
             self.superseded_svid_version
                 .send_if_modified(|told| std::mem::replace(told, svid_version) != svid_version);
         }
@@ -470,7 +462,7 @@ impl UpdateStream {
         {
             return end;
         }
-        // This server has heard no acknowledgement yet, so the last one is repeated.
+        // This server has received no acknowledgement yet, so repeat the last one.
         self.saved_cache_position.mark_changed();
         loop {
             tokio::select! {
@@ -482,7 +474,7 @@ impl UpdateStream {
                         Err(_) if self.svid_version.has_changed().unwrap_or(false) => {
                             Some(SessionEnd::NewIdentity)
                         }
-                        // So it does when the agent attests again, a moment before the new one arrives.
+                        // The same happens on re-attestation, just before the new SVID arrives.
                         Err(status) if mintmark_error_code(&status).as_deref() == Some(SVID_SUPERSEDED_CODE) => {
                             Some(SessionEnd::NewIdentity)
                         }
@@ -526,9 +518,8 @@ impl UpdateStream {
         }
     }
 
-    /// Acknowledges what is served and kept, if that is news, and no bundle that a restart would not
-    /// trust. A full channel only means that the server is slow: the next acknowledgement says
-    /// everything again.
+    /// Acknowledges the persisted position if it has changed, capping the bundle sequence at the one that is saved. A
+    /// full channel only means a slow server, and the next acknowledgement supersedes this one.
     fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedCachePosition>) {
         let saved_bundle_sequence = *self.saved_bundle_sequence.borrow_and_update();
         let saved_cache_position =
@@ -540,7 +531,7 @@ impl UpdateStream {
                         .min(saved_bundle_sequence),
                     ..saved_cache_position
                 });
-        // What is on disk may still be of the cluster before.
+        // The saved position may still belong to the previous cluster.
         let position = self.cache.current().position;
         let saved_cache_position = saved_cache_position
             .filter(|saved_cache_position| Some(saved_cache_position.position) <= position);
@@ -564,7 +555,7 @@ impl UpdateStream {
         }
     }
 
-    /// Whether the agent's own SVID has yet to be replaced. With the next one it opens another stream.
+    /// Returns true if the agent's own SVID has a tainted authority. Replacing it opens a new stream.
     fn is_own_tainted(&self) -> bool {
         let state = self.cache.current();
         let Some(own_svid) = self
@@ -581,7 +572,7 @@ impl UpdateStream {
         authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
     }
 
-    /// Takes a message in. Returns how the session ends, if it does.
+    /// Processes a message. Returns the reason if it ends the session.
     fn take(
         &self,
         message: pb::ServerMessage,
@@ -611,7 +602,7 @@ impl UpdateStream {
                 seeking.stop();
                 None
             }
-            // A newer server may say things that this agent does not know.
+            // Ignore unknown messages from newer servers.
             None => None,
         }
     }
@@ -666,15 +657,15 @@ impl UpdateStream {
         }
     }
 
-    /// The epoch of an update, if it is the first that the agent hears of, and its servers were shown nothing yet.
+    /// Returns the update's epoch if it is new to the agent and the saved statement has not been sent for it.
     fn begins_epoch(&self, update: &pb::Update) -> Option<u64> {
         let seen = self.cache.current().position?;
         let epoch = update.position.as_ref()?.epoch;
         (epoch > seen.epoch && epoch != self.last_statement_sent_epoch).then_some(epoch)
     }
 
-    /// An agent that lost its cache still knows whom it trusted last: a server that is behind that would have
-    /// it serve authorities that were revoked meanwhile.
+    /// Rejects a bundle older than the trusted one. After the agent loses its cache, a lagging server could otherwise
+    /// make it serve revoked authorities.
     fn check_bundle(&self, update: &ServerUpdate) -> Result<(), Status> {
         let mut bundles = update.bundles.iter().map(|change| &change.bundle);
         let is_outdated =
@@ -687,8 +678,7 @@ impl UpdateStream {
         Ok(())
     }
 
-    /// Looks for a server that is not stale, again and again: the first of the others whose
-    /// stream begins with anything else.
+    /// Probes the other servers repeatedly until one is not stale.
     async fn seek(self, from: Address) -> Box<OpenStream> {
         let mut backoff = Backoff::new(SERVER_SEARCH_JITTER, SERVER_SEARCH_RETRY_MAX);
         loop {
@@ -713,7 +703,7 @@ impl UpdateStream {
             let mut session = self.open(address).await.ok()?;
             let first = session.incoming.message().await.ok()??;
             let stale = matches!(first.body, Some(pb::server_message::Body::Stale(_)) | None);
-            // The update cannot be read twice, so the session begins with it.
+            // The message has been consumed, so hand it to the session.
             session.first = Some(first);
             (!stale).then(|| Box::new(session))
         };
@@ -786,8 +776,8 @@ fn to_wire(position: ServerPosition) -> pb::Position {
     }
 }
 
-/// Whether to ask another server after this one refused the stream. Before a server says that another SVID of this
-/// agent is in use, it has made sure of it.
+/// Classifies a rejected stream for failover. A superseded SVID is final, because the server confirms that before
+/// reporting it.
 fn judge(server: &Address, status: &Status) -> CallFailure {
     let reason = describe_with_causes(status);
     tracing::debug!(%server, reason, "no stream of updates");

@@ -1,11 +1,9 @@
-//! Which servers the agent trusts.
+//! The authorities that the agent uses to verify servers: bootstrapped from the configuration, updated by servers, and
+//! persisted.
 //!
-//! Responsible for: the authorities that servers are verified with and their bundle, from the configuration at first and
-//! from servers later, kept in a file; and the pin of the trust-domain key, which outlives every
-//! bundle. Always holds: they are replaced whole and only by one from a verified server or a
-//! verified statement, and never by an older one than they have sent; the file is replaced in one
-//! step and ends up as the bundle that is trusted; [`Trust::watch_saved_bundle_sequence`] names no bundle that a restart
-//! would not verify servers with. Not here: statements themselves (`statement`).
+//! - They are replaced as a whole, only from a verified server or statement, and never by an older bundle.
+//! - The file is replaced atomically, and eventually holds the trusted bundle.
+//! - [`ServerTrust::watch_saved_bundle_sequence`] reports only bundles that would still be trusted after a restart.
 
 use std::{
     io,
@@ -40,18 +38,16 @@ use crate::{
     code,
 };
 
-/// When a bundle that could not be written is written again, at first and at most.
+/// Backoff limits for saving the bundle.
 const SAVE_RETRY_FIRST: Duration = Duration::from_millis(200);
 const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Why the trust of an agent cannot be established.
+/// A failure to load the initial trust bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// The bundle file cannot be read.
     #[error("{}: the trust bundle {} cannot be read", code::NO_TRUST_ANCHOR, path.display())]
     Read {
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
     /// The bundle file is neither a SPIFFE bundle document nor PEM certificates of authorities.
@@ -65,31 +61,31 @@ pub enum TrustError {
     NoTrustAnchor,
 }
 
-/// What became of a bundle that was told.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BundleUpdateOutcome {
-    /// It is trusted from now on.
+    /// The bundle is now trusted.
     New,
-    /// It was trusted already.
+    /// The bundle was already trusted.
     Same,
-    /// It is older than what was told before, and not trusted.
+    /// The bundle is older than the trusted one, and was ignored.
     Older,
 }
 
-/// What servers are verified with. A clone is another handle of the same.
+/// The authorities used to verify servers. Clones share state.
 #[derive(Clone, Debug)]
 pub struct ServerTrust {
     current: Arc<ArcSwap<ClusterAuthorities>>,
     replacement_count: Arc<watch::Sender<u64>>,
-    /// Sequence of the servers' bundle up to which a restart would trust the same.
+    /// The sequence up to which the servers' bundle is persisted.
     watch_saved_sequence: Arc<watch::Sender<u64>>,
-    /// Sequence of the latest bundle that servers or a statement told. Held while the bundle changes.
+    /// The highest sequence received from a server or statement. Locked while the bundle changes.
     told: Arc<Mutex<u64>>,
-    /// What the file holds, as far as is known. Held while the file is written.
+    /// The file's content, if known. Locked while the file is written.
     on_disk: Arc<tokio::sync::Mutex<Option<Arc<ClusterAuthorities>>>>,
-    /// An operator gave another bundle, which stands until servers tell of a change.
+    /// Whether an operator configured a new bundle, which applies until servers send a change.
     given_anew: bool,
-    /// That bundle, until its successor is on disk: if the agent starts again before, it counts once more.
+    /// That bundle's digest, recorded only once its successor is on disk, so that it applies again after an earlier
+    /// restart.
     given: Arc<Mutex<Option<ConfiguredBundle>>>,
     file: PathBuf,
     disk: Arc<dyn Disk>,
@@ -102,12 +98,11 @@ impl ClusterAuthoritiesSource for ServerTrust {
 }
 
 impl ServerTrust {
-    /// Reads the kept bundle, or the configured one when that is another than before, none is
-    /// kept, or all of its authorities have expired. A kept bundle that cannot be read counts as
-    /// none.
+    /// Loads the saved bundle. Uses the configured one instead if that has changed, or if the saved one is missing,
+    /// unreadable or entirely expired.
     ///
     /// # Errors
-    /// When the configured bundle cannot be read, or there is neither a bundle nor a pin.
+    /// Fails if the configured bundle cannot be read, or there is neither a bundle nor a pin.
     pub fn open(
         disk: Arc<dyn Disk>,
         trust_domain: TrustDomain,
@@ -148,7 +143,7 @@ impl ServerTrust {
             }
             (None, None, _) => return Err(TrustError::NoTrustAnchor),
         };
-        // Only what servers told has their numbers; an operator's bundle may have any.
+        // Only bundles from servers have meaningful sequence numbers.
         let told = on_disk.as_ref().and_then(|kept| kept.bundle().sequence);
         Ok(Self {
             current: Arc::new(ArcSwap::from_pointee(present)),
@@ -163,8 +158,8 @@ impl ServerTrust {
         })
     }
 
-    /// Takes the bundle of the sealed cache when it is later than what was kept: the process may have
-    /// ended between the two writes, and servers may show SVIDs that only the later one verifies.
+    /// Adopts the sealed cache's bundle if it is newer than the saved one. The process may have stopped between the two
+    /// writes, and only the newer bundle may verify the servers.
     pub fn update_from_cache(&self, cached: &AgentState) {
         let cached = cached.cluster_authorities.as_ref();
         if let Some(trust) = cached.filter(|trust| self.is_overtaken(trust.bundle())) {
@@ -173,19 +168,18 @@ impl ServerTrust {
         }
     }
 
-    /// Whether a bundle that the cache held at the start is later than the one that is trusted.
+    /// Returns true if the bundle cached at startup is newer than the trusted one.
     fn is_overtaken(&self, cached: &Bundle) -> bool {
         !self.given_anew && cached.sequence > self.current_authorities().bundle().sequence
     }
 
-    /// Whom the agent obeys now.
     #[must_use]
     pub fn current_authorities(&self) -> Arc<ClusterAuthorities> {
         self.current.load_full()
     }
 
-    /// Takes what was verified, unless it is older than what was told before: several who ask
-    /// are answered in any order, and a server may lag behind.
+    /// Adopts a verified bundle unless it is older than one already received. Concurrent responses arrive in any order,
+    /// and a server may lag.
     pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleUpdateOutcome {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = trust.bundle().sequence.unwrap_or(0);
@@ -202,14 +196,14 @@ impl ServerTrust {
         BundleUpdateOutcome::New
     }
 
-    /// Whether later ones of its kind were told before.
+    /// Returns true if a newer bundle has already been received.
     #[must_use]
     pub fn is_outdated(&self, bundle: &Bundle) -> bool {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         bundle.sequence.unwrap_or(0) < *told
     }
 
-    /// Follows the sequence of the servers' bundle up to which a restart would trust the same.
+    /// Watches the sequence up to which the servers' bundle is persisted.
     #[must_use]
     pub fn watch_saved_bundle_sequence(&self) -> watch::Receiver<u64> {
         self.watch_saved_sequence.subscribe()
@@ -221,7 +215,7 @@ impl ServerTrust {
         has_valid_anchor(self.current_authorities().bundle(), now)
     }
 
-    /// When the last authority of the bundle ended, if all have.
+    /// Returns the latest expiry if all authorities have expired.
     #[must_use]
     pub fn expired_at(&self, now: Timestamp) -> Option<Timestamp> {
         let present = self.current_authorities();
@@ -232,18 +226,18 @@ impl ServerTrust {
         ends.max().filter(|end| *end < now)
     }
 
-    /// Rises whenever the bundle is replaced.
+    /// Watches a counter that increases whenever the bundle is replaced.
     #[must_use]
     pub fn watch_bundle_changes(&self) -> watch::Receiver<u64> {
         self.replacement_count.subscribe()
     }
 
-    /// Writes the bundle that is trusted now, if it is not on disk. Returns whether it is there.
+    /// Saves the trusted bundle if necessary. Returns true if it is on disk.
     pub async fn save(&self) -> bool {
-        // One writes at a time, so that what was trusted last is written last.
+        // Serialize writes, so that the latest bundle is written last.
         let mut on_disk = self.on_disk.lock().await;
         let present = self.current_authorities();
-        // Before anything was told there is only the pin.
+        // The bundle is empty while the agent has only a pin.
         let is_empty = present.bundle().x509.is_empty();
         if is_empty || on_disk.as_ref() == Some(&present) {
             return true;
@@ -271,7 +265,7 @@ impl ServerTrust {
         true
     }
 
-    /// Takes each new bundle that servers send, and writes it until it is written.
+    /// Adopts each new bundle from servers, and retries saving it until that succeeds.
     pub async fn follow_cache(
         self,
         entropy: Arc<dyn Entropy>,
@@ -280,8 +274,7 @@ impl ServerTrust {
     ) {
         let mut changes = cache.watch();
         let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
-        // What the cache held at the start is not news: `catch_up` has taken it, or something later
-        // stands in its place.
+        // Skip the bundle cached at startup: `update_from_cache` has adopted it, or a newer one is in place.
         let old = changes.borrow().cluster_authorities.clone();
         let mut done = true;
         let mut taken = old.filter(|old| *old != self.current_authorities());
@@ -290,7 +283,7 @@ impl ServerTrust {
                 let state = changes.borrow_and_update();
                 (state.cluster_authorities.clone(), state.bundle_sequence)
             };
-            // It is taken once: a statement may have brought something later since.
+            // Adopt each bundle only once, since a statement may have brought a newer one.
             if let Some(trust) = trust
                 && taken.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &trust))
             {
@@ -318,8 +311,8 @@ impl ServerTrust {
     }
 }
 
-/// Whether the configured bundle is the one that trust began with. If an operator puts another one there, it
-/// counts; the same old one must not undo what servers have sent since.
+/// Whether the configured bundle has changed since it was last used. A new one takes effect, but an unchanged one must
+/// not override later bundles from servers.
 #[derive(Clone, Debug)]
 enum ConfiguredBundle {
     AsBefore,
@@ -338,7 +331,7 @@ impl ConfiguredBundle {
         }
     }
 
-    /// Remembers it, so that it does not count again.
+    /// Records the bundle's digest, so that it is not applied again.
     fn note(&self, disk: &dyn Disk, kept: &Path) -> io::Result<()> {
         let Self::Anew { digest } = self else {
             return Ok(());

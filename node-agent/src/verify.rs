@@ -1,9 +1,7 @@
-//! Verifies each SVID as a relying party would, before handing it out.
+//! Verifies each SVID as a relying party would, before serving it.
 //!
-//! Responsible for: taking in a certificate chain from a server only when it is for the
-//! expected identity and key and verifies against the bundle, and telling later whether it
-//! still does. Always holds: what is [`VerifiedChain`] went through the one verifier of the system.
-//! Not here: that verifier (`mintmark_identity::svid::x509::verify`).
+//! A chain is accepted only if it has the expected identity and key and verifies against the bundle. Every
+//! [`VerifiedChain`] has passed the shared verifier, `mintmark_identity::svid::x509::verify`.
 
 use mintmark_identity::{
     bundle::BundleSet,
@@ -18,7 +16,6 @@ use rustls_pki_types::CertificateDer;
 
 use crate::{cache::state::CachedSvid, csr::KeyWithCsr, issuer::IssueError};
 
-/// A chain that was verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VerifiedChain {
     /// The certificates, leaf first.
@@ -30,14 +27,13 @@ pub struct VerifiedChain {
     pub authority_id: String,
     /// The authority in the bundle that the chain leads to.
     pub anchor_id: String,
-    /// From when to when it holds.
     pub validity: Validity,
 }
 
 /// Verifies a chain for an identity and a key.
 ///
 /// # Errors
-/// [`IssueError`] that says what is wrong with it.
+/// Returns an [`IssueError`] that describes the defect.
 pub fn verify_chain(
     chain: Vec<Vec<u8>>,
     id: &SpiffeId,
@@ -53,10 +49,10 @@ pub fn verify_chain(
     Ok(accepted)
 }
 
-/// Verifies a chain that the agent is to show to servers, whatever identity it names.
+/// Verifies a chain for the agent's own SVID, without checking its SPIFFE ID.
 ///
 /// # Errors
-/// [`IssueError`] that says what is wrong with it.
+/// Returns an [`IssueError`] that describes the defect.
 pub fn verify_own_chain(
     chain: Vec<Vec<u8>>,
     key: &KeyWithCsr,

@@ -1,7 +1,4 @@
-//! Attempts to get the agent an SVID, and what a failure means for the next one.
-//!
-//! Responsible for: sorting failures, the pauses between attempts, and saying each reason once.
-//! Not here: the attempts themselves.
+//! Retry policy for the agent's SVID: classifies failures, computes delays, and logs each reason once.
 
 use std::time::Duration;
 
@@ -17,14 +14,14 @@ use crate::{
     pinning::BundleRecheck,
 };
 
-/// What earlier attempts mean for the next one: how long to pause, and whether to ask for a new bundle first.
+/// Retry state: the backoff, and whether to fetch a new bundle first.
 #[derive(Debug)]
 pub(super) struct AttemptHistory {
     backoff: Backoff,
     pub(super) bundle_recheck: BundleRecheck,
     /// Whether the SVID is being resumed.
     resumes: bool,
-    /// The last reason that the log has.
+    /// The last reason logged.
     told: String,
 }
 
@@ -38,7 +35,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Says in the log why an attempt failed, once for each reason: it is tried every few seconds, perhaps for hours.
+    /// Logs a failure, warning only when the reason changes. Retries happen every few seconds, possibly for hours.
     fn log_failure(&mut self, step: IdentityStep, reason: &str) {
         if self.told == reason {
             tracing::debug!(?step, reason, "the agent's SVID: trying again");
@@ -48,8 +45,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Call it before each attempt. Resuming starts with short pauses again: the failures to renew say nothing
-    /// about it.
+    /// Must be called before each attempt. Resets the backoff when resumption starts, since renewal failures do not
+    /// predict its outcome.
     pub(super) fn begin_step(&mut self, step: IdentityStep) {
         let resumes = step == IdentityStep::Resume;
         if resumes && !self.resumes {
@@ -82,8 +79,8 @@ impl AttemptHistory {
         Ok(hint.or_else(|| self.record_failure(is_unverified_server, jitter_seed)))
     }
 
-    /// The pause before the next attempt. `None` if the agent should ask for a new bundle at once: pauses are for
-    /// servers that cannot answer.
+    /// Returns the delay before the next attempt, or `None` to fetch a new bundle immediately. Backoff is only for
+    /// unavailable servers.
     fn record_failure(&mut self, is_unverified_server: bool, jitter_seed: u64) -> Option<Duration> {
         let pause = self.backoff.next_delay(jitter_seed);
         let failures = self.backoff.consecutive_failures();
@@ -94,29 +91,26 @@ impl AttemptHistory {
     }
 }
 
-/// How an attempt failed.
 pub(super) enum AttemptFailure {
-    /// Trying again may help.
     Retryable(String),
     /// The server shed the request, and asks for a retry after this delay.
     Overloaded(Duration),
-    /// Trying again may help once there is another bundle: this one does not verify the server.
+    /// The bundle does not verify the server. A retry may succeed with a newer bundle.
     UnverifiedServer(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
     EvidenceUnconfirmed(String),
     /// The SVID expired before it was renewed, so it has to be resumed.
     SvidExpired,
-    /// No server accepts the agent now. It keeps serving what it has.
+    /// Servers currently reject the agent. It keeps serving from its cache.
     Refused(RefusalReason),
-    /// The same, and the agent cannot verify the servers either: their trust-domain key is not the one that it
-    /// knows.
+    /// Like `Refused`, and the servers' trust-domain key differs from the pinned one.
     RefusedByUnverifiedServer(RefusalReason),
-    /// A person must act.
+    /// Operator action is required.
     Fatal(FatalAgentError),
 }
 
 impl AttemptFailure {
-    /// Sorts a failed call that may be tried again.
+    /// Classifies a retryable failure.
     pub(super) fn from_status(status: &Status) -> Self {
         let reason = describe_with_causes(status);
         if let Some(delay) = overload_delay(status) {
@@ -128,7 +122,7 @@ impl AttemptFailure {
         }
     }
 
-    /// The reason, and whether the bundle could not verify the server; or the error that a person has to see.
+    /// Returns the reason and whether the server could not be verified, or the fatal error.
     fn into_retry_reason(self) -> Result<(String, bool), FatalAgentError> {
         match self {
             Self::Retryable(reason) | Self::EvidenceUnconfirmed(reason) => Ok((reason, false)),
@@ -141,7 +135,7 @@ impl AttemptFailure {
         }
     }
 
-    /// Why servers do not accept the agent, if that is how it failed.
+    /// Returns the reason if servers rejected the agent.
     pub(super) fn refusal_reason(&self) -> Option<RefusalReason> {
         match self {
             Self::Refused(refused) | Self::RefusedByUnverifiedServer(refused) => {

@@ -1,8 +1,7 @@
-//! When the agent shows its evidence, and what follows from the answer.
+//! Node attestation: when the agent presents its evidence, and how it handles the response.
 //!
-//! Always holds: evidence that works once is not shown again after it was denied. An agent that can attest whenever it
-//! has to does so for every SVID, so that servers see what has become of its node; only while its evidence cannot be
-//! confirmed does it get the next SVID by its key. Not here: the evidence (`attestation`).
+//! Single-use evidence is not presented again after a denial. An agent that can re-attest does so for every SVID, so
+//! that servers see the node's current state. It renews by key only while its evidence cannot be confirmed.
 
 use tonic::{Code, Status};
 
@@ -18,17 +17,16 @@ use crate::{
     grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
 };
 
-/// What a server says when whoever has to confirm evidence cannot be asked.
+/// Error code for evidence that cannot be confirmed because its verifier is unavailable.
 const EVIDENCE_UNCONFIRMED_CODE: &str = "MM-1327";
 
 impl AgentSvidManager {
-    /// Whether the agent can attest whenever it has to.
     pub(super) fn can_reattest(&self) -> bool {
         let attestor = self.attestor.as_ref();
         attestor.is_some_and(|attestor| attestor.can_reattest())
     }
 
-    /// Attests for the next SVID, or renews the present one if nobody can say now whether the evidence is good.
+    /// Re-attests for the next SVID, falling back to renewal if the evidence cannot be confirmed now.
     pub(super) async fn reattest_or_renew(
         &mut self,
         step: IdentityStep,
@@ -59,7 +57,7 @@ impl AgentSvidManager {
             return Err(AttemptFailure::Fatal(self.nothing_to_attest_with()));
         };
         let evidence = attestor.fingerprint();
-        // A join token works once: after a denial, showing it again would only fail.
+        // A join token is single-use, so presenting it after a denial would fail.
         if !attestor.can_reattest() {
             self.check_not_denied(&evidence)?;
         }
@@ -72,8 +70,7 @@ impl AgentSvidManager {
             servers.call(|address| attest(attestor, servers.channel(&address), key.csr.clone()));
         match chain.await {
             Ok(chain) => self.verify_issued_chain(chain, key, evidence),
-            // Never final: the evidence may be accepted later, and ending the agent would take its workloads' SVIDs
-            // away.
+            // Never fatal: the evidence may be accepted later, and stopping would deprive workloads of their SVIDs.
             Err(status) if attestor.can_reattest() => Err(self.refused_for_now(&status).await),
             Err(status) if is_final(&status) => {
                 let reason = describe_with_causes(&status);
@@ -83,7 +80,7 @@ impl AgentSvidManager {
         }
     }
 
-    /// The trust domain may have denied the agent that had this evidence.
+    /// Fails if the agent that attested with this evidence was banned or evicted.
     fn check_not_denied(&self, evidence: &str) -> Result<(), AttemptFailure> {
         let denied = self.store.load_denial()?;
         match denied.filter(|denied| denied.evidence == evidence) {
@@ -95,8 +92,8 @@ impl AgentSvidManager {
         }
     }
 
-    /// Evidence that can be shown again may be accepted later: somebody corrects a configuration, or a token is
-    /// renewed. Only a ban is final.
+    /// Classifies a rejection of reusable evidence. Only a ban is final: a configuration fix or a renewed token may
+    /// resolve anything else.
     async fn refused_for_now(&self, status: &Status) -> AttemptFailure {
         if agent_denial(status) == Some(AgentDenial::Banned) {
             return self.handle_denial(AgentDenial::Banned, status).await;
@@ -120,8 +117,8 @@ impl AgentSvidManager {
     }
 }
 
-/// Whether the server's refusal of evidence stands: the same evidence will not be accepted later. It
-/// does not when another server was asked too and has just accepted it.
+/// Returns true if the same evidence will never be accepted. A rejection is not final if a concurrent request to
+/// another server has just succeeded.
 fn is_final(status: &Status) -> bool {
     let code = mintmark_error_code(status);
     let passes = |code: &str| code.starts_with("MM-13") || code == SVID_SUPERSEDED_CODE;

@@ -1,6 +1,6 @@
-//! What becomes of an agent that the trust domain has banned or evicted.
+//! Handles a ban or an eviction of this agent.
 //!
-//! Always holds: the word of a server that knows less than the agent does proves nothing.
+//! A denial is ignored if it comes from a server whose state is older than the agent's.
 
 use tonic::Status;
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl AgentSvidManager {
-    /// Forgets what was denied. An agent that was evicted attests again, if it can.
+    /// Discards the denied identity. An evicted agent attests again if it can.
     pub(super) fn reset_after_denial(
         &mut self,
         denial: AgentDenial,
@@ -31,7 +31,7 @@ impl AgentSvidManager {
         Ok(())
     }
 
-    /// A server says that the trust domain denies this agent. One that knows less than the agent does proves nothing.
+    /// Handles a denial from a server, unless that server's state is older than the agent's.
     pub(super) async fn handle_denial(
         &self,
         denial: AgentDenial,
@@ -51,7 +51,7 @@ impl AgentSvidManager {
         AttemptFailure::Retryable(reason)
     }
 
-    /// The trust domain denies this agent: its identity goes.
+    /// Deletes the identity of a denied agent.
     fn denied(
         &self,
         denial: AgentDenial,
@@ -75,7 +75,6 @@ impl AgentSvidManager {
     }
 }
 
-/// What ends such an agent.
 pub(super) fn fatal_error_for_denial(denial: AgentDenial, agent_id: String) -> FatalAgentError {
     match denial {
         AgentDenial::Banned => FatalAgentError::Banned { agent_id },

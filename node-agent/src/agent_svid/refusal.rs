@@ -1,8 +1,7 @@
-//! Why no server accepts this agent, and what an operator can do.
+//! Explains why servers reject this agent, and what an operator can do.
 //!
-//! Always holds: it costs the agent nothing: it keeps its identity, serves what it has and asks again. The command that
-//! is suggested gives the machine back the name that its registration entries hang below. Not here: denials, which are
-//! the trust domain's word (`cache::state`).
+//! Unlike a denial (`cache::state`), a rejection is not destructive: the agent keeps its identity, serves from its
+//! cache and retries. The suggested command restores the node alias that the node's entries use as their parent.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -11,17 +10,17 @@ use mintmark_identity::spiffe_id::SpiffeId;
 
 use crate::{cache::state::AgentState, code};
 
-/// Why servers do not accept an agent.
+/// The reason that servers reject an agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RefusalReason {
     /// Reason that the servers gave.
     pub reason: String,
-    /// The command on a server that makes a new token for this machine. Empty when a token is of no use.
+    /// The command that generates a new join token for this node. Empty if a token would not help.
     pub remedy: String,
 }
 
 impl RefusalReason {
-    /// For an agent that needs no person to come back.
+    /// Creates a reason that needs no operator action.
     pub const fn temporary(reason: String) -> Self {
         Self {
             reason,
@@ -29,7 +28,7 @@ impl RefusalReason {
         }
     }
 
-    /// For an agent that may need a new token.
+    /// Creates a reason that suggests a new join token.
     pub fn with_join_token_remedy(reason: String, state: &AgentState, agent: &SpiffeId) -> Self {
         let name = permanent_name(state, agent);
         let way_back = match name {
@@ -42,7 +41,7 @@ impl RefusalReason {
         }
     }
 
-    /// For an agent that knows another trust-domain key than the servers have.
+    /// Creates the reason for a pinned trust-domain key that differs from the servers'.
     pub fn trust_domain_key_mismatch(state: &AgentState, agent: &SpiffeId) -> Self {
         let reason = "the trust-domain key was replaced while this agent was away, or somebody else answers in their place";
         Self::with_join_token_remedy(reason.to_owned(), state, agent)
@@ -67,24 +66,23 @@ impl fmt::Display for RefusalReason {
     }
 }
 
-/// The servers' refusal, while there is one. A clone is another handle of the same.
+/// The current rejection by servers, if any. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct CurrentServerRefusal(Arc<ArcSwapOption<RefusalReason>>);
 
 impl CurrentServerRefusal {
-    /// Notes why servers refused the last attempt, or that they did not.
+    /// Records the outcome of the last attempt.
     pub fn set(&self, reason: Option<RefusalReason>) {
         self.0.store(reason.map(Arc::new));
     }
 
-    /// Why servers do not accept this agent, if they do not.
     #[must_use]
     pub fn get(&self) -> Option<Arc<RefusalReason>> {
         self.0.load_full()
     }
 }
 
-/// The node alias that most entries of this machine name as their parent: it outlives the agent's own ID.
+/// Returns the node alias that most of this node's entries use as their parent. It outlives the agent's own ID.
 fn permanent_name<'a>(state: &'a AgentState, agent: &SpiffeId) -> Option<&'a SpiffeId> {
     let mut entries_below: BTreeMap<&SpiffeId, usize> = BTreeMap::new();
     for held in state.entries.iter() {

@@ -1,7 +1,6 @@
-//! Getting the next SVID with the present one, and taking what servers issue.
+//! Renews the agent's SVID and validates the result. `resume` handles an SVID that has already expired.
 //!
-//! Always holds: an SVID is used only if servers accept it, it is for the agent's own key, and it names the same agent.
-//! Not here: when it is due, and what happens once the present one has expired (`resume`).
+//! A new SVID is used only if it verifies, matches the agent's key, and has the same agent ID.
 
 use std::sync::Arc;
 
@@ -24,10 +23,10 @@ use crate::{
 };
 
 impl AgentSvidManager {
-    /// The key of the next request: a new one, or the present one once more while the disk takes none.
+    /// Returns the key for the next request: a new one, or the current one if a new key cannot be saved.
     ///
-    /// All requests that follow one SVID are for one key. A server may carry out an earlier one after a
-    /// later one was answered, and then knows the agent by the earlier one's key, which has to be there still.
+    /// All requests to replace one SVID use the same key. A server may process an earlier request after a later one has
+    /// completed, and then identifies the agent by the earlier request's key, which must still exist.
     pub(super) fn key_for_next_request(
         &mut self,
         identity: &StoredIdentity,
@@ -49,7 +48,7 @@ impl AgentSvidManager {
             .map_err(|error| AttemptFailure::Retryable(error.to_string()))
     }
 
-    /// Gets the next SVID with the present one.
+    /// Renews the SVID, authenticating with the current one.
     pub(super) async fn renew(
         &mut self,
         identity: &StoredIdentity,
@@ -71,8 +70,8 @@ impl AgentSvidManager {
                 .and_then(issued_chain),
             Err(status) => match agent_denial(&status) {
                 Some(denial) => return Err(self.handle_denial(denial, &status).await),
-                // An SVID was used that this agent could not keep, and it was started again; or servers lost the
-                // authority that signed this one.
+                // Either the agent restarted after using an SVID that it could not save, or servers lost the authority
+                // that signed this one.
                 None if is_svid_rejected(&status) => return self.resume(identity).await,
                 None => return Err(AttemptFailure::from_status(&status)),
             },
@@ -85,7 +84,7 @@ impl AgentSvidManager {
         ensure_same_agent(identity, fresh)
     }
 
-    /// Verifies a chain for the key of a request.
+    /// Verifies an issued chain against the request's key.
     pub(super) fn verify_issued_chain(
         &self,
         chain: Vec<Vec<u8>>,
@@ -93,7 +92,7 @@ impl AgentSvidManager {
         evidence_fingerprint: String,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let now = self.host.clock.now();
-        // The authority may have changed while this agent was away; then it asks what to trust.
+        // The authority may have rotated while the agent was offline. This error triggers a bundle fetch.
         let accepted =
             verify::verify_own_chain(chain, &key, &self.trust.current_authorities(), now)
                 .map_err(|error| AttemptFailure::UnverifiedServer(error.to_string()))?;
@@ -122,7 +121,7 @@ impl AgentSvidManager {
     }
 }
 
-/// Refuses an SVID that makes another agent of this one.
+/// Rejects an SVID with a different agent ID.
 pub(super) fn ensure_same_agent(
     identity: &StoredIdentity,
     new_identity: StoredIdentity,

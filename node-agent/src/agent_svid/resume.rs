@@ -1,8 +1,7 @@
-//! Resuming after the agent's SVID expired.
+//! Resumes the agent's identity after its SVID has expired.
 //!
-//! Responsible for: proving to a server that this is still the same agent, by its last key over
-//! a nonce that is bound to the TLS connection. Always holds: the proof is of no use on another
-//! connection; the key of the next SVID is on disk before it is sent. Not here: when.
+//! The agent signs a nonce with its last key. The proof is bound to the TLS connection and is useless on any other. The
+//! next SVID's key is on disk before the request is sent.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -30,18 +29,18 @@ use crate::{
     grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
 };
 
-/// Begins what the proof signs, so that the signature fits no other protocol.
+/// Domain separator for the proof's signature.
 const SIGNATURE_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
 
 impl AgentSvidManager {
-    /// Resumes with whichever server answers and whichever of the agent's keys it knows.
+    /// Resumes through any reachable server, trying each of the agent's keys.
     pub(super) async fn resume(
         &mut self,
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let key = self.key_for_next_request(identity)?;
         let mut refused = None;
-        // A server may have certified a new key although its answer was lost, so it may know any of these.
+        // A server may have certified the next key even though its response was lost.
         for last in self.store.current_and_next_keys()? {
             let asked = self
                 .servers
@@ -61,7 +60,7 @@ impl AgentSvidManager {
                     if let Some(denial) = agent_denial(&status) {
                         return Err(self.handle_denial(denial, &status).await);
                     }
-                    // Nothing was said about the key: another one would fare no better now.
+                    // The key itself was not rejected, so trying another would not help.
                     if !is_refusal(&status) {
                         return Err(AttemptFailure::from_status(&status));
                     }
@@ -76,15 +75,15 @@ impl AgentSvidManager {
         self.attest_instead(identity, reason).await
     }
 
-    /// No server knows this agent's keys. Evidence that was not used before is a way out; without, the agent asks again:
-    /// the servers may have lost their data, and get them back.
+    /// Handles rejection of all of the agent's keys. Attests again if there is unused evidence, and otherwise retries,
+    /// since the servers may have lost data that will be restored.
     async fn attest_instead(
         &mut self,
         identity: &StoredIdentity,
         reason: String,
     ) -> Result<StoredIdentity, AttemptFailure> {
         if self.can_reattest() {
-            // It has just tried to attest, and will try again.
+            // Attestation was just attempted, and will be retried.
             return Err(AttemptFailure::Refused(RefusalReason::temporary(reason)));
         }
         self.look_for_another_token();
@@ -106,7 +105,7 @@ impl AgentSvidManager {
         Err(AttemptFailure::Refused(refused))
     }
 
-    /// Somebody may have put another token in the file since the agent started.
+    /// Rereads the token file, which an operator may have updated since startup.
     fn look_for_another_token(&mut self) {
         if let Ok(Some(token)) = self.evidence.token(self.host.disk.as_ref()) {
             self.attestor = Some(Box::new(JoinTokenAttestor::new(token)));
@@ -142,8 +141,8 @@ impl AgentSvidManager {
             agent_id: agent_id.clone(),
         };
         let nonce = client.get_resume_nonce(request).await?.into_inner().nonce;
-        // Should the connection be lost and made again from here on, the nonce is of no use
-        // there, and the next attempt begins again.
+        // If the connection is re-established after this point, the nonce is invalid on it and the next attempt starts
+        // over.
         let bound = exporter
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -178,9 +177,8 @@ fn prove(
     Ok((key.sign(&message).map_err(broken)?, key.spki_der().to_vec()))
 }
 
-/// Whether the server says that this key is not, or no longer, the agent's. A nonce that it
-/// does not take is a lost connection, not a refusal; nor is it one that another server, which was
-/// asked too, has just resumed the agent.
+/// Returns true if the server rejected the key. A rejected nonce only indicates a lost connection, and a superseded
+/// SVID that another server has just resumed the agent.
 fn is_refusal(status: &Status) -> bool {
     let code = mintmark_error_code(status);
     let passes = matches!(code.as_deref(), Some("MM-1210" | SVID_SUPERSEDED_CODE));

@@ -1,9 +1,7 @@
-//! The agent's own identity on disk.
+//! Crash-safe storage of the agent's identity: keys in the keys directory, certificates in the data directory.
 //!
-//! Responsible for: its keys in the keys directory, its certificates beside the other data, and
-//! an order of writes in which a crash at any point loses nothing. Always holds: a new key is on
-//! disk before a server hears of it; the old key stays until the certificates of the new one are
-//! on disk. Not here: getting certificates (`agent_svid`).
+//! A new key is on disk before it is sent to a server, and the old key is kept until the new key's certificates are on
+//! disk.
 
 use std::{
     io,
@@ -25,7 +23,6 @@ use crate::{cache::state::AgentDenial, csr::KeyWithCsr};
 /// Version of the record's layout.
 const VERSION: u32 = 1;
 
-/// Where the files are.
 #[derive(Clone, Debug)]
 pub struct IdentityStore {
     disk: Arc<dyn Disk>,
@@ -43,11 +40,11 @@ pub struct StoredIdentity {
     pub svid: Arc<X509Svid>,
     /// The certificates in DER, leaf first.
     pub chain: Vec<Vec<u8>>,
-    /// When to renew it: drawn once.
+    /// The renewal time, chosen randomly once.
     pub renew_at: Timestamp,
-    /// Spreads a forced renewal over the agents of a fleet.
+    /// Spreads forced renewals across a fleet.
     pub jitter_seed: u64,
-    /// What it was attested with.
+    /// Fingerprint of the attestation evidence.
     pub evidence_fingerprint: String,
 }
 
@@ -63,20 +60,18 @@ struct Record {
     evidence: String,
 }
 
-/// That the trust domain denied the agent that was here.
+/// Records that this node's previous agent was banned or evicted.
 #[derive(Clone, Serialize, Deserialize, PartialEq, Eq, Debug)]
 #[serde(deny_unknown_fields)]
 pub struct DenialRecord {
-    /// Whether it was banned; evicted otherwise.
+    /// True if banned, false if evicted.
     pub banned: bool,
-    /// Which agent it was.
     pub agent_id: String,
-    /// What it had been attested with.
+    /// Fingerprint of its attestation evidence.
     pub evidence: String,
 }
 
 impl DenialRecord {
-    /// Whether the agent was banned or evicted.
     #[must_use]
     pub const fn denial(&self) -> AgentDenial {
         if self.banned {
@@ -87,33 +82,28 @@ impl DenialRecord {
     }
 }
 
-/// Why the identity on disk cannot be used.
+/// A failure to load or save the identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityStoreError {
-    /// A file cannot be read or written.
     #[error("{} cannot be read or written", path.display())]
     Disk {
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
     },
-    /// A file does not hold what it should.
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
-    /// The identity is of another trust domain.
     #[error("{} holds an identity of trust domain {found}", path.display())]
     TrustDomainMismatch {
         path: PathBuf,
-        /// Whose identity it is.
         found: String,
     },
 }
 
 impl IdentityStore {
-    /// Files in these directories, which are made if missing.
+    /// Opens the store, creating its directories if necessary.
     ///
     /// # Errors
-    /// When a directory cannot be made.
+    /// Fails if a directory cannot be created.
     pub fn open(
         disk: Arc<dyn Disk>,
         trust_domain: TrustDomain,
@@ -169,10 +159,10 @@ impl IdentityStore {
         }
     }
 
-    /// The identity on disk, if there is one, whichever of the two keys it is of.
+    /// Loads the identity, if any. Its certificate may match the current or the next key.
     ///
     /// # Errors
-    /// When it cannot be read, is damaged, or belongs to another trust domain.
+    /// Fails if it is unreadable, damaged, or from another trust domain.
     pub fn load(&self) -> Result<Option<StoredIdentity>, IdentityStoreError> {
         let Some(bytes) = self.read(&self.record)? else {
             return Ok(None);
@@ -230,11 +220,11 @@ impl IdentityStore {
         Err(damaged(problem))
     }
 
-    /// The key for the next SVID: the one on disk, or else a new one, which is written before it is returned. If
-    /// the last answer was lost, the server so gets the same key again.
+    /// Returns the key for the next SVID, generating and saving one if there is none. A retry after a lost response
+    /// therefore uses the same key.
     ///
     /// # Errors
-    /// When it can neither be read nor written.
+    /// Fails if the key cannot be read or written.
     pub fn next_key(&self, id: Option<&SpiffeId>) -> Result<KeyWithCsr, IdentityStoreError> {
         let damaged = |reason: String| IdentityStoreError::Damaged {
             path: self.next_key_path.clone(),
@@ -255,11 +245,11 @@ impl IdentityStore {
         Ok(fresh)
     }
 
-    /// The keys that a server may know this agent by: the present one, and the next one, whose
-    /// certificates may have been lost on their way.
+    /// Returns the keys by which a server may know this agent: the current one, and the next one, whose certificates
+    /// may have been lost in transit.
     ///
     /// # Errors
-    /// When they cannot be read.
+    /// Fails if a key cannot be read.
     pub fn current_and_next_keys(&self) -> Result<Vec<SecretBytes>, IdentityStoreError> {
         let mut keys = Vec::new();
         for path in [&self.key, &self.next_key_path] {
@@ -268,10 +258,10 @@ impl IdentityStore {
         Ok(keys)
     }
 
-    /// Keeps a new SVID, and makes its key the present one if it is the next one.
+    /// Saves a new SVID, and promotes its key if it is the next key.
     ///
     /// # Errors
-    /// When a file cannot be written; the identity on disk is then the old or the new one.
+    /// Fails if a file cannot be written. The disk then holds either the old or the new identity.
     pub fn save(&self, identity: &StoredIdentity) -> Result<(), IdentityStoreError> {
         let record = Record {
             version: VERSION,
@@ -297,7 +287,7 @@ impl IdentityStore {
         Ok(())
     }
 
-    /// The key of an SVID becomes the present one, unless it is.
+    /// Makes the SVID's key the current one, if it is not already.
     fn drop_or_promote(&self, identity: &StoredIdentity) -> Result<(), IdentityStoreError> {
         let present = self.read(&self.key)?.map(SecretBytes::new);
         let is_own = |key: SecretBytes| key.expose() == identity.svid.private_key().expose();
@@ -307,8 +297,8 @@ impl IdentityStore {
         self.promote()
     }
 
-    /// A crash in the middle of [`Self::promote`] leaves the present key as the next one too, which
-    /// would then be certified again.
+    /// Removes the next key if it equals the current one. A crash during [`Self::promote`] leaves that state, and the
+    /// key would be certified again.
     fn drop_promoted(&self) -> Result<(), IdentityStoreError> {
         let [present, next] = [&self.key, &self.next_key_path].map(|path| self.read(path));
         let (present, next) = (present?.map(SecretBytes::new), next?.map(SecretBytes::new));
@@ -328,11 +318,11 @@ impl IdentityStore {
         Ok(())
     }
 
-    /// Forgets the identity and notes why, when the trust domain denied it. A disk that has no room
-    /// for the note still loses the identity.
+    /// Deletes the identity and records the denial, if any. The identity is deleted even if the record cannot be
+    /// written.
     ///
     /// # Errors
-    /// When a file cannot be written or removed.
+    /// Fails if a file cannot be written or removed.
     pub fn delete(&self, denial: Option<&DenialRecord>) -> Result<(), IdentityStoreError> {
         let noted = denial.map_or(Ok(()), |denial| self.note(denial));
         let removed = [&self.record, &self.next_key_path, &self.key].map(|path| self.remove(path));
@@ -350,15 +340,15 @@ impl IdentityStore {
         self.write(&self.denial_path, &bytes, MODE_PUBLIC)
     }
 
-    /// Whether, and how, the agent that was here before was denied.
+    /// Loads the denial of this node's previous agent, if any.
     ///
     /// # Errors
-    /// When the note cannot be read.
+    /// Fails if the file cannot be read.
     pub fn load_denial(&self) -> Result<Option<DenialRecord>, IdentityStoreError> {
         let Some(bytes) = self.read(&self.denial_path)? else {
             return Ok(None);
         };
-        // A note that cannot be read says nothing that keeps a new token from being tried.
+        // A malformed record must not prevent trying a new token.
         Ok(serde_json::from_slice(&bytes).ok())
     }
 }

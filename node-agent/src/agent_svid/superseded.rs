@@ -1,10 +1,7 @@
-//! Detects that servers have seen a newer SVID of this agent.
+//! Schedules early replacement of the agent's SVID when servers have seen a newer one.
 //!
-//! Responsible for: replacing an SVID before it is due when servers accept only a different one.
-//! This happens when two servers were asked and each has issued one: the later one counts, but the
-//! earlier one may be the one that arrived. Always holds: pauses grow while it happens again and
-//! again, so that two machines with one identity do not chase each other. Not here: how it is
-//! replaced.
+//! This happens when two servers each issue an SVID and the agent receives the earlier one. Repeated replacements back
+//! off, so that two nodes sharing an identity do not supersede each other in a tight loop.
 
 use std::time::Duration;
 
@@ -12,11 +9,11 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::backoff::Backoff;
 use tokio::sync::watch;
 
-/// The first pause before an SVID is replaced, and the longest.
+/// Backoff limits for replacing an SVID.
 const REPLACE_DELAY_FIRST: Duration = Duration::from_millis(500);
 const REPLACE_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// What was heard, and when it is acted upon.
+/// Tracks the rejected SVID version and when to replace it.
 #[derive(Debug)]
 pub struct SupersededSvidWatch {
     rejected_version: watch::Receiver<u64>,
@@ -25,7 +22,7 @@ pub struct SupersededSvidWatch {
 }
 
 impl SupersededSvidWatch {
-    /// Hears the number of an identity that servers do not accept.
+    /// `rejected_version` receives the version of an SVID that servers reject.
     #[must_use]
     pub const fn new(rejected_version: watch::Receiver<u64>) -> Self {
         Self {
@@ -35,14 +32,14 @@ impl SupersededSvidWatch {
         }
     }
 
-    /// Waits for news; forever when the stream of updates has ended and there will be none.
+    /// Waits for a rejection. Never completes once the sender is dropped.
     pub async fn wait_for_change(&mut self) {
         if self.rejected_version.changed().await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// When to replace this identity, if servers do not accept it.
+    /// Returns when to replace this SVID, if servers have rejected it.
     pub fn replacement_time(
         &mut self,
         svid_version: u64,
@@ -60,7 +57,7 @@ impl SupersededSvidWatch {
         Some(at)
     }
 
-    /// An SVID is replaced for another reason: it lived as long as it should.
+    /// Resets the backoff, after an SVID reached its normal renewal time.
     pub const fn reset(&mut self) {
         self.pauses.reset();
     }

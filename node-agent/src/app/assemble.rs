@@ -1,7 +1,4 @@
-//! The parts of a running agent, put together.
-//!
-//! Responsible for: which part gets which other, and the tasks that they run as. Always holds:
-//! parts are made first and spawned in one place. Not here: the parts.
+//! Wires the agent's components together and spawns their tasks. All components are constructed before any is spawned.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,7 +39,7 @@ use crate::{
     workload::WorkloadAttestors,
 };
 
-/// When the trust-domain key is asked for again, at first and at most, if it was not learned.
+/// Backoff limits for fetching the trust-domain key.
 const PIN_FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
 const PIN_FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
 
@@ -110,7 +107,7 @@ impl AgentContext {
         Ok((core, pending_log_checks))
     }
 
-    /// Starts everything that runs beside the listeners.
+    /// Starts all background tasks other than the listeners.
     pub(super) fn start_jobs(
         &self,
         opened: StartupResources,
@@ -185,7 +182,7 @@ impl AgentContext {
         let stop = tasks.cancellation_token();
         tasks.spawn("agent svid", async move {
             if let Err(error) = agent_svid.run(own_svid, stop).await {
-                // Nobody listens any more only when the agent is being stopped.
+                // The receiver is dropped only during shutdown.
                 let _ = failed.send(error);
             }
         });
@@ -197,7 +194,7 @@ impl AgentContext {
         (lock, failure)
     }
 
-    /// Starts to follow whom to trust, and to keep what restored servers can learn from.
+    /// Starts the tasks that track the trust bundle and save the statement that restored servers can recover from.
     fn learn(
         &self,
         trust: ServerTrust,
@@ -233,7 +230,7 @@ impl AgentContext {
         });
     }
 
-    /// Starts to look up in the audit log what servers issue.
+    /// Starts checking issued SVIDs against the audit log.
     fn look_up(
         &self,
         pinned_trust_domain_key: PinnedTrustDomainKey,
@@ -252,7 +249,7 @@ impl AgentContext {
         );
     }
 
-    /// Shows the SVID that was on disk to servers, if it has not expired; the number of what is shown, 0 for none.
+    /// Presents the stored SVID to servers unless it has expired. Returns its version, or 0.
     fn show_kept(&self, identity: Option<&StoredIdentity>) -> u64 {
         let now = self.local_api.host.clock.now();
         let holds = identity.filter(|own| own.svid.validity().not_after >= now);

@@ -1,8 +1,6 @@
-//! Opening what an agent has on disk.
+//! Opens the agent's on-disk state: the directory lock, identity, trust bundle, pin and sealed cache.
 //!
-//! Responsible for: the lock on the data directory, the identity, the trust, the pin and the
-//! sealed cache. Always holds: nothing is changed in a directory that is not this agent's.
-//! Not here: running anything.
+//! A directory that belongs to another agent is never modified.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -28,7 +26,7 @@ use crate::{
     trust::ServerTrust,
 };
 
-/// What is opened before anything runs.
+/// Resources opened before any task starts.
 pub(super) struct StartupResources {
     pub lock: Box<dyn DiskLock>,
     pub store: IdentityStore,
@@ -112,8 +110,8 @@ fn lock(host: &Host, data_dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
         })
 }
 
-/// What the configuration names. An agent that has an identity can do without: its file may long
-/// be gone.
+/// Builds the configured attestor. It is optional for an agent that has an identity, whose token file may have been
+/// deleted.
 fn attestor(
     host: &Host,
     config: &Config,
@@ -136,8 +134,8 @@ fn attestor(
     Ok(token.map(|token| Box::new(JoinTokenAttestor::new(token)) as Box<dyn NodeAttestor>))
 }
 
-/// The sealed cache, when the agent has an identity that it can belong to. Without a place for
-/// its key there is none: SVIDs do not lie beside the key that opens them.
+/// Opens the sealed cache, loading it only if the agent has an identity. Without a key directory there is no disk
+/// cache, because SVIDs must not be stored next to their encryption key.
 fn cache_writer(
     host: &Host,
     config: &Config,
@@ -147,7 +145,7 @@ fn cache_writer(
     let empty = AgentState::new(config.trust_domain.clone());
     let file = config.data_dir.join("cache.sealed");
     let without = |empty: AgentState| {
-        // An older file must not come back when the key does: it may hold what was withdrawn.
+        // Remove the old file, or it could restore withdrawn SVIDs if the key is configured again.
         match host.disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::error!(code = %code::DISK, %error, "the old cache cannot be removed");

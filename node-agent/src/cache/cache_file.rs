@@ -1,10 +1,9 @@
-//! Keeps the cache on disk, sealed, so that a restart serves the same SVIDs at once.
+//! Persists the cache in an encrypted file, so that a restarted agent serves the same SVIDs immediately. The file is
+//! read at startup, and changes are appended.
 //!
-//! Responsible for: reading the cache file at start, and following the state from then on by
-//! appending what changed. Always holds: [`CacheFileWriter::watch_saved_cache_position`] never names a position before all
-//! that leads up to it, denials above all, is durable or nothing stale is left on disk; a
-//! damaged file costs its content and a warning, never the agent. Not here: what is in the
-//! frames (`record`), the seal (`frames`).
+//! - [`CacheFileWriter::watch_saved_cache_position`] reports a position only after everything up to it, especially
+//!   denials, is durable or the stale file is removed.
+//! - A damaged file is discarded with a warning, and never stops the agent.
 
 use std::{
     io,
@@ -32,18 +31,18 @@ use super::{
 };
 use crate::{code, server_tls::OwnSvid};
 
-/// Below this size the file is never rewritten: it is read in an instant.
+/// A file smaller than this loads quickly and is never compacted.
 const COMPACT_BYTES_MIN: usize = 1 << 20;
 /// A file is rewritten when it has grown to this many times its size after the last rewrite.
 const COMPACT_FACTOR: usize = 4;
 
-/// Up to where the disk agrees with the cache, and the bundle that is served there.
+/// The position and bundle sequence up to which the cache is persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SavedCachePosition {
     /// Position in the cluster's history up to which the file is complete.
     pub position: ServerPosition,
     pub bundle_sequence: u64,
-    /// Whether no workload has an SVID of an authority that is tainted there.
+    /// Whether no workload SVID at that position was signed by a tainted authority.
     pub is_free_of_tainted_svids: bool,
 }
 
@@ -58,7 +57,7 @@ impl SavedCachePosition {
     }
 }
 
-/// Where the sealed cache is, and the key that opens it.
+/// The path and encryption key of the cache file.
 pub struct CacheFile {
     pub file: PathBuf,
     pub key: Zeroizing<[u8; KEY_LEN]>,
@@ -72,11 +71,11 @@ impl std::fmt::Debug for CacheFile {
     }
 }
 
-/// Reads the cache key, or makes one: 32 bytes in a file that only we may read. A key that
-/// others could read is replaced, for what it sealed is no longer a secret.
+/// Loads or creates the 32-byte cache key, in a file readable only by its owner. A key that others could read is
+/// considered compromised and replaced.
 ///
 /// # Errors
-/// When the key can neither be read nor written.
+/// Fails if the key cannot be read or written.
 pub fn load_or_create_cache_key(host: &Host, path: &Path) -> io::Result<Zeroizing<[u8; KEY_LEN]>> {
     match host.disk.read(path).map(Zeroizing::new) {
         Ok(bytes) => match <[u8; KEY_LEN]>::try_from(bytes.as_slice()) {
@@ -102,12 +101,11 @@ pub fn load_or_create_cache_key(host: &Host, path: &Path) -> io::Result<Zeroizin
     Ok(key)
 }
 
-/// The file as it stands on disk.
+/// The state of the file on disk.
 #[derive(Debug)]
 struct WrittenFile {
-    /// None when the file was read, not written: it is not continued but rewritten under another
-    /// salt, since what a crash tore off, or an older copy that came back, was sealed under the
-    /// nonces that would come next.
+    /// `None` if the file was loaded at startup. It is then rewritten with a new salt instead of appended to, because a
+    /// torn tail or a rolled-back copy may already have used the next nonces.
     sealer: Option<FrameSealer>,
     length: usize,
     /// The length after the last rewrite.
@@ -115,12 +113,12 @@ struct WrittenFile {
     state: AgentState,
 }
 
-/// Follows the cache with a file.
+/// Keeps the cache file up to date.
 #[derive(Debug)]
 pub struct CacheFileWriter {
     host: Host,
     cache_file: Option<CacheFile>,
-    /// Whose cache it is; what is sealed for one agent does not open for another.
+    /// The agent ID to which the encryption is bound.
     agent: Option<String>,
     written: Option<WrittenFile>,
     saved_cache_position: watch::Sender<Option<SavedCachePosition>>,
@@ -128,7 +126,7 @@ pub struct CacheFileWriter {
 }
 
 impl CacheFileWriter {
-    /// A writer without a file: what cannot be stored safely is not stored, and so nothing stale is left behind.
+    /// Creates a writer that persists nothing, for when the cache cannot be stored securely.
     #[must_use]
     pub fn without_file(host: Host, empty_state: AgentState) -> Self {
         Self {
@@ -141,8 +139,8 @@ impl CacheFileWriter {
         }
     }
 
-    /// Opens the file and returns what it held: the empty state when there is no file, it is
-    /// damaged, or it was sealed for another agent than this.
+    /// Opens the file and returns its state, which is empty if the file is missing, damaged, or sealed for another
+    /// agent.
     #[must_use]
     pub fn open(
         host: Host,
@@ -191,14 +189,14 @@ impl CacheFileWriter {
         )
     }
 
-    /// Follows the position up to which the disk agrees with the cache.
+    /// Watches the position up to which the cache is persisted.
     #[must_use]
     pub fn watch_saved_cache_position(&self) -> watch::Receiver<Option<SavedCachePosition>> {
         self.saved_cache_position.subscribe()
     }
 
-    /// Follows the cache until the token is cancelled, and writes what is left then. `own_svid` tells
-    /// which agent this is, once it is attested.
+    /// Writes cache changes until `stop` is cancelled, then flushes. `own_svid` provides the agent ID after
+    /// attestation.
     pub async fn run(mut self, cache: AgentCache, own_svid: OwnSvid, stop: CancellationToken) {
         let mut changes = cache.watch();
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -231,7 +229,7 @@ impl CacheFileWriter {
         }
     }
 
-    /// Whether nothing is left to write: there is a file, or there should be none.
+    /// Returns true if the file exists or is not supposed to.
     fn is_settled(&self, state: &AgentState) -> bool {
         let is_kept = self.cache_file.is_some() && self.agent.is_some() && state.denial.is_none();
         !is_kept || self.written.is_some()
@@ -241,15 +239,14 @@ impl CacheFileWriter {
         if let Some(svid) = own.svid() {
             let agent = svid.spiffe_id().to_string();
             if self.agent.as_ref() != Some(&agent) {
-                // The file, if there is one, is another agent's: it is rewritten.
+                // Any existing file belongs to another agent and must be rewritten.
                 self.written = None;
                 self.agent = Some(agent);
             }
         }
     }
 
-    /// Brings the file up to this state. When that is not possible the file is removed instead:
-    /// no SVIDs after a restart are better than those that were taken back.
+    /// Writes `state` to the file. On failure the file is removed, so that a restart cannot serve withdrawn SVIDs.
     async fn keep(&mut self, state: &AgentState) -> io::Result<()> {
         let Some(place) = &self.cache_file else {
             self.saved_cache_position
@@ -258,7 +255,7 @@ impl CacheFileWriter {
         };
         if state.denial.is_some() {
             self.written = None;
-            // A restart must not bring back what the trust domain has denied.
+            // A denied agent must not serve SVIDs after a restart.
             remove_checked(&self.host, &place.file)?;
             self.saved_cache_position
                 .send_replace(SavedCachePosition::of(state));
@@ -319,7 +316,7 @@ impl CacheFileWriter {
     }
 }
 
-/// Appends what changed. Returns false when the file should be rewritten instead.
+/// Appends the changes. Returns false if the file should be rewritten instead.
 async fn append(
     host: &Host,
     cache_file: &CacheFile,
@@ -350,7 +347,7 @@ async fn append(
     Ok(true)
 }
 
-/// What seals a file to one agent.
+/// Returns the encryption context that binds a file to one agent.
 fn context(empty_state: &AgentState, agent: &str) -> Vec<u8> {
     format!("{}\0{agent}", empty_state.trust_domain).into_bytes()
 }

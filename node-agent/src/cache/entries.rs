@@ -1,9 +1,7 @@
-//! The registration entries that this agent may serve, and which match a caller.
+//! The registration entries that this agent may serve, indexed for matching by selectors.
 //!
-//! Responsible for: holding entries by id with the moment they arrived, finding those that a
-//! set of selectors matches without looking at all of them, and the order and hint rules of
-//! what one workload is shown. Always holds: the index names every entry exactly once; matches
-//! come oldest entry first (ties: smaller id) with each non-empty hint once. Not here: SVIDs.
+//! Each entry appears in the selector index exactly once. Matches are ordered oldest first, then by ID, and contain
+//! each non-empty hint once.
 
 use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
@@ -17,14 +15,13 @@ use rpds::RedBlackTreeMapSync;
 
 use super::index::EntryIndex;
 
-/// An entry as this agent holds it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CachedEntry {
     pub entry: Arc<RegistrationEntry>,
     /// When this revision of it reached the agent.
     pub received_at: Timestamp,
-    /// Counts arrivals at this agent: an answer to a question that was asked about an earlier
-    /// arrival of the same id is dropped.
+    /// Distinguishes versions of the entry as received here. A response to a request made for an earlier version is
+    /// dropped.
     pub arrival_number: u64,
     /// Whether other nodes serve this entry too. Its SVID is then issued on first use only.
     pub is_shared: bool,
@@ -33,8 +30,7 @@ pub struct CachedEntry {
 }
 
 impl CachedEntry {
-    /// Whether workloads may be shown this entry now. Entries for SVID stores go to stores
-    /// only, and an entry ends at its `expires_at`.
+    /// Returns true unless the entry has expired or is reserved for an SVID store.
     #[must_use]
     pub fn is_served(&self, now: Timestamp) -> bool {
         !self.entry.store_svid && self.entry.is_live(now)
@@ -46,7 +42,7 @@ impl CachedEntry {
     }
 }
 
-/// An entry that nearly matches, and what the caller lacks for it.
+/// An entry that almost matches a caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NearMatch {
     pub entry: CachedEntry,
@@ -70,25 +66,23 @@ impl CachedEntries {
         self.by_id.size()
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// The entry with this id.
     #[must_use]
     pub fn get(&self, id: &EntryId) -> Option<&CachedEntry> {
         self.by_id.get(id)
     }
 
-    /// Every entry, by id.
+    /// Iterates over all entries in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &CachedEntry> {
         self.by_id.values()
     }
 
-    /// Adds an entry or replaces the one with its id. An equal entry keeps its arrival.
-    /// Returns whether anything changed.
+    /// Inserts or replaces an entry, and returns whether anything changed. An identical entry keeps its arrival time
+    /// and number.
     pub fn put(
         &mut self,
         entry: RegistrationEntry,
@@ -152,9 +146,8 @@ impl CachedEntries {
         ids.filter_map(|id| self.by_id.get(id)).collect()
     }
 
-    /// What a caller with these selectors is shown, in the order it is shown: the first is its
-    /// default identity (WLA-N1), and of entries that share a hint only the oldest remains
-    /// (WLA-19).
+    /// Returns the entries that match a caller. The first is its default identity (WLA-N1). Among entries with the same
+    /// hint, only the oldest is returned (WLA-19).
     #[must_use]
     pub fn matching(&self, caller_selectors: &Selectors, now: Timestamp) -> Vec<CachedEntry> {
         let mut found: Vec<&CachedEntry> = self
@@ -171,8 +164,8 @@ impl CachedEntries {
             .collect()
     }
 
-    /// Entries that these selectors miss by little, nearest first: they share at least one
-    /// selector with the caller, or differ in nothing but values. At most `limit`.
+    /// Returns up to `limit` entries that almost match, closest first. They share at least one selector with the
+    /// caller, or differ only in selector values.
     #[must_use]
     pub fn near_matches(
         &self,
@@ -209,7 +202,6 @@ impl CachedEntries {
         near
     }
 
-    /// Entries for a SPIFFE ID.
     #[must_use]
     pub fn with_spiffe_id(&self, id: &SpiffeId) -> Vec<CachedEntry> {
         self.by_id
@@ -219,7 +211,7 @@ impl CachedEntries {
             .collect()
     }
 
-    /// The next moment after `now` at which an entry ends.
+    /// Returns the next entry expiry after `now`.
     #[must_use]
     pub fn next_expiry(&self, now: Timestamp) -> Option<Timestamp> {
         let later = (Bound::Excluded(now), Bound::Unbounded);
@@ -239,7 +231,7 @@ impl CachedEntries {
     }
 }
 
-/// `uid` of `unix:uid:1000`: what the selector speaks about.
+/// Returns a selector's key, such as `uid` for `unix:uid:1000`.
 fn kind_and_key(selector: &Selector) -> &str {
     selector
         .value()
@@ -294,7 +286,7 @@ mod tests {
         young.created_at = at(9);
         let mut tie = entry("a", "/a", &["unix:uid:1"]);
         tie.created_at = at(9);
-        // The one of a development cluster that every program has is nobody's default.
+        // A development cluster's catch-all entry is never the default.
         let everything = entry(DEVELOPMENT_USER_ENTRY_ID, "/user", &["unix:uid:1"]);
         let entries = held(vec![young, everything, old, tie]);
         assert_eq!(

@@ -1,12 +1,11 @@
-//! Sealed frames: a file of encrypted pieces that only ever grows or is replaced whole.
+//! The cache file's format: AES-256-GCM frames in a file that is only appended to or replaced.
 //!
-//! Responsible for: the layout of the cache file and its encryption (AES-256-GCM). Each file
-//! begins with a version and a random salt; its key is derived from the cache key and that
-//! salt, so that the frame's number can serve as the nonce. Always holds: frames are read back
-//! in their order and unchanged, or not at all; a tail that was torn by a crash (cut short, or with
-//! blocks of zeros that never reached the disk) is dropped, anything else that does not open is
-//! damage; a file that was read is never continued, so that no nonce is used twice. Not here: what the
-//! frames say (`record`).
+//! The header holds a version and a random salt. The file key is derived from the cache key and the salt, so the frame
+//! number can serve as the nonce.
+//!
+//! - Frames are read back in order and unmodified, or not at all.
+//! - A tail torn by a crash (truncated, or with zeroed blocks) is dropped. Any other decryption failure is damage.
+//! - A file that was loaded is never appended to, so no nonce is reused.
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
@@ -14,13 +13,13 @@ use aws_lc_rs::{
 };
 use zeroize::Zeroizing;
 
-/// Version of the layout; another one is treated like damage, and the cache is built again.
+/// A file with another version is treated as damaged, and the cache is rebuilt.
 pub const FORMAT_VERSION: u16 = 1;
 /// Bytes of the cache key and of a file's salt.
 pub const KEY_LEN: usize = 32;
-/// The smallest piece that a disk writes whole.
+/// The smallest unit that a disk writes atomically.
 const DISK_BLOCK_LEN: usize = 512;
-/// The largest frame that is read back: a whole agent's cache fits several times.
+/// Maximum frame size, several times that of an entire cache.
 pub const FRAME_MAX: usize = 64 << 20;
 
 const MAGIC: [u8; 6] = *b"MMKAGC";
@@ -29,22 +28,19 @@ const TAG_LEN: usize = 16;
 /// Bytes before the first frame.
 pub const HEADER_LEN: usize = MAGIC.len() + 2 + KEY_LEN;
 
-/// Why a file does not open.
+/// A failure to read or write frames.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// It does not begin as such a file does.
+    /// The header is missing or invalid.
     #[error("not a cache file")]
     NotACache,
-    /// It was written in another layout.
     #[error("layout version {0}, expected {FORMAT_VERSION}")]
     UnsupportedVersion(u16),
-    /// A piece was altered, moved, or sealed with another key or for another agent.
+    /// A frame was modified, reordered, or sealed with another key or for another agent.
     #[error("frame {0} does not open")]
     Damaged(u64),
-    /// A piece is too large to be one of ours.
     #[error("a frame of {0} bytes")]
     TooLarge(usize),
-    /// The cryptographic library refused.
     #[error("sealing failed")]
     EncryptionFailed,
 }
@@ -74,11 +70,11 @@ impl KeyType for SealingKey {
 }
 
 impl FrameSealer {
-    /// Begins a file. `salt` must be fresh for each file; `context` names whose cache it is and
-    /// must be the same when it is read.
+    /// Starts a new file. `salt` must be unique to it. `context` identifies the agent, and must match when the file is
+    /// read.
     ///
     /// # Errors
-    /// [`FrameError::EncryptionFailed`] when the cryptographic library refuses.
+    /// Returns [`FrameError::EncryptionFailed`] if key derivation fails.
     pub fn new(
         key: &[u8; KEY_LEN],
         salt: [u8; KEY_LEN],
@@ -100,7 +96,6 @@ impl FrameSealer {
         })
     }
 
-    /// The first bytes of the file.
     #[must_use]
     pub fn header(&self) -> Vec<u8> {
         let mut header = MAGIC.to_vec();
@@ -109,10 +104,10 @@ impl FrameSealer {
         header
     }
 
-    /// The next frame, to be appended.
+    /// Encrypts the next frame.
     ///
     /// # Errors
-    /// [`FrameError::TooLarge`] beyond [`FRAME_MAX`].
+    /// Returns [`FrameError::TooLarge`] if it exceeds [`FRAME_MAX`].
     pub fn seal(&mut self, plaintext: &[u8]) -> Result<Vec<u8>, FrameError> {
         let sealed_len = plaintext.len().saturating_add(TAG_LEN);
         if sealed_len > FRAME_MAX {
@@ -143,8 +138,7 @@ impl FrameSealer {
         Ok(opened)
     }
 
-    /// Nonce and additional data of a frame: its number, its length, the version and whose
-    /// cache it is.
+    /// Returns a frame's nonce and associated data, which covers its number and length, the version and the context.
     fn frame(&self, number: u64, length: u32) -> (Nonce, Aad<Vec<u8>>) {
         let mut nonce = [0_u8; NONCE_LEN];
         for (to, from) in nonce.iter_mut().rev().zip(number.to_le_bytes()) {
@@ -158,7 +152,6 @@ impl FrameSealer {
     }
 }
 
-/// What a file held.
 #[derive(Debug)]
 pub struct DecryptedFrames {
     /// The frames, in order.
@@ -167,10 +160,10 @@ pub struct DecryptedFrames {
     pub is_truncated: bool,
 }
 
-/// Opens a whole file.
+/// Decrypts a whole file.
 ///
 /// # Errors
-/// When it is not a cache file of this version, key and context, or was altered.
+/// Fails if the file was modified, or does not match this version, key and context.
 pub fn open(
     file: &[u8],
     key: &[u8; KEY_LEN],
@@ -212,7 +205,7 @@ pub fn open(
     })
 }
 
-/// A sealed frame, and what follows it.
+/// A sealed frame and the remaining bytes.
 type FrameAndRest<'a> = (&'a [u8], &'a [u8]);
 
 /// Splits the first frame off; `None` when the file ends inside it.
@@ -227,10 +220,9 @@ fn next_frame(rest: &[u8]) -> Result<Option<FrameAndRest<'_>>, FrameError> {
     Ok(body.split_at_checked(length))
 }
 
-/// Whether a frame that does not open, at `offset` of the file, is one that a power cut kept from
-/// reaching the disk. The file may have its new length all the same; blocks that never came then
-/// read as zeros, which a block of a sealed frame never is. Only the last frame can be torn: one
-/// that is followed by others was durable.
+/// Returns true if the undecryptable frame at `offset` was torn by a power cut. The file may already have its new
+/// length, with unwritten blocks reading as zeros, which ciphertext blocks never do. Only the last frame can be torn,
+/// since any earlier one was durable.
 fn is_torn(offset: usize, rest: &[u8], after: &[u8]) -> bool {
     let (in_first_block, others) = rest.split_at(
         rest.len()
@@ -342,7 +334,7 @@ mod tests {
             assert_eq!(opened.frames.len(), 2, "{block:?}");
         }
         assert!(lose(two.len(), all.len()).unwrap().is_truncated);
-        // In a frame that others follow, and in a part of a block, no crash leaves zeros.
+        // A crash cannot zero part of a block, or a frame that is not the last.
         assert_eq!(lose(1024, 1536).unwrap_err(), FrameError::Damaged(1));
         let middle = blocks[2];
         assert_eq!(

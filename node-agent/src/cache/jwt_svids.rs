@@ -1,10 +1,11 @@
-//! JWT-SVIDs of local workloads, per entry and audience.
+//! Caches JWT-SVIDs per entry and audience.
 //!
-//! Responsible for: handing out a token at least half of whose life is ahead, asking a server
-//! when there is none, and falling back to one that still holds when no server answers. Always
-//! holds: a token is handed out only for the arrival of the entry it was issued for, never after
-//! it expired or its authority was withdrawn; two callers who want the same cause one request.
-//! Not here: who may have it (`workload_api`).
+//! A cached token is served while at least half of its TTL remains. After that a new one is fetched, with the old one
+//! as a fallback while servers are unavailable.
+//!
+//! - A token is served only for the version of the entry that it was issued for, and never after it expires or its
+//!   authority is withdrawn.
+//! - Concurrent callers share one request.
 
 use std::{
     collections::BTreeMap,
@@ -18,17 +19,16 @@ use mintmark_runtime::caller_log::CallerLogLimiter;
 use super::{entries::CachedEntry, state::AgentState};
 use crate::issuer::{IssueError, IssuedToken, SvidIssuer};
 
-/// How long a caller waits for a server while an older token is at hand.
+/// Fetch timeout when an older token is available as a fallback.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long others get the older token before a server is asked again, at most: towards its end more often.
+/// Maximum time between refresh attempts, during which the older token is served. It shrinks as expiry approaches.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
-/// How long a caller waits for a server when there is no token.
+/// Fetch timeout when there is no token.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 
-// Audiences keep the order they were asked for: the token carries them so (WLA-27).
+// The order of audiences matters, because the token preserves it (WLA-27).
 type JwtSvidKey = (EntryId, Audience);
 
-/// A token in the cache.
 #[derive(Clone)]
 struct CachedToken {
     token: IssuedToken,
@@ -44,7 +44,7 @@ struct Inner {
     uses: u64,
 }
 
-/// The token cache. A clone is another handle of the same cache.
+/// The token cache. Clones share state.
 #[derive(Clone)]
 pub struct JwtSvidCache {
     inner: Arc<Mutex<Inner>>,
@@ -81,22 +81,20 @@ impl JwtSvidCache {
         look(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Number of tokens held.
     #[must_use]
     pub fn len(&self) -> usize {
         self.with(|inner| inner.tokens.len())
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A token for this entry and audience.
+    /// Returns a token for this entry and audience.
     ///
     /// # Errors
-    /// What the server said, when there is no valid token left.
+    /// Returns the fetch error if there is no valid token to fall back on.
     pub async fn get(
         &self,
         issuer: &dyn SvidIssuer,
@@ -123,7 +121,7 @@ impl JwtSvidCache {
         match self.find(&key, entry.arrival_number, now()) {
             CacheLookup::Fresh(token) => Ok(token),
             CacheLookup::Old(old) => {
-                // Callers who come meanwhile, or soon after a failure, do not wait for a silent server.
+                // Keep other callers from waiting for an unresponsive server, now or soon after a failure.
                 self.postpone(&key, now());
                 match fetch(REFRESH_TIMEOUT).await {
                     Ok(token) => Ok(self.put(key.clone(), entry.arrival_number, token)),
@@ -136,7 +134,7 @@ impl JwtSvidCache {
                         Ok(old)
                     }
                     Err(error) => {
-                        // The server refuses for good, so the older token must not be handed out either.
+                        // The rejection is permanent, so stop serving the older token too.
                         self.with(|inner| inner.tokens.remove(&key));
                         Err(error)
                     }
@@ -204,8 +202,8 @@ impl JwtSvidCache {
         token
     }
 
-    /// Forgets tokens that may not be handed out any more: expired, of an entry that is gone or
-    /// changed, under a withdrawn authority, or with another issuer than new ones have.
+    /// Removes tokens that have expired, or whose entry changed or was deleted, whose authority was withdrawn, or whose
+    /// issuer is outdated.
     pub fn remove_invalid(&self, state: &AgentState, now: Timestamp) {
         let issuer = state.defaults.jwt_issuer.as_deref();
         let is_of_issuer = |token: &IssuedToken| issuer.is_none_or(|now| token.issuer == now);
@@ -245,10 +243,10 @@ impl Drop for FetchGuard<'_> {
     }
 }
 
-/// Asks for a token that is not kept, for as long as any caller waits who has none.
+/// Fetches a token that is not cached, with the same timeout as a cache miss.
 ///
 /// # Errors
-/// What the server said, or that none answered.
+/// Returns the server's error, or a timeout.
 pub async fn fetch_uncached<T>(
     call: impl Future<Output = Result<T, IssueError>>,
 ) -> Result<T, IssueError> {

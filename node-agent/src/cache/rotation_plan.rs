@@ -29,9 +29,8 @@ mod selection;
 /// An identity counts as in use for at least this long after its last use, or for the lifetime of
 /// its SVID if that is longer: a workload that polls has to return before its SVID expires.
 pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
-/// Over how long an agent spreads the renewal of SVIDs under a newly tainted authority, so that
-/// a fleet does not ask at the same instant. Short: the authority is suspect. When it is only replaced,
-/// servers may name a longer time.
+/// Window over which SVIDs of a newly tainted authority are renewed, to avoid a thundering herd. It is short because
+/// the authority may be compromised. For a routine replacement, servers may specify a longer one.
 pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 /// First wait after a failed attempt.
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
@@ -40,29 +39,29 @@ pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// While an SVID is valid, there is always time for at least this many more attempts.
 const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
 
-/// What is under way or went wrong for one entry.
+/// The last failed issuance for an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FailedIssuance {
-    /// Failures in a row, since there is an SVID or since there is none.
+    /// Consecutive failures since the entry last gained or lost its SVID.
     pub failures: u32,
     /// Whether it was a renewal: there was an SVID already.
     pub is_renewal: bool,
-    /// When it failed. A clock that shows less was set back since.
+    /// Time of the failure. An earlier current time means that the clock was set back.
     pub failed_at: Timestamp,
     /// No new attempt before this.
     pub retry_at: Timestamp,
-    /// What the last failure was, for `explain`.
+    /// Description of the failure, for `explain`.
     pub problem: String,
-    /// Whether it may pass by itself, as an absent server does.
+    /// Whether the failure is transient, such as an unavailable server.
     pub is_temporary: bool,
-    /// The arrival of the entry it was about.
+    /// The entry's arrival number at the time of the request.
     pub arrival_number: u64,
 }
 
-/// What the driver knows of running and failed attempts.
+/// The driver's running and failed attempts.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct IssuanceProgress {
-    /// Entries whose SVID is being asked for.
+    /// Entries with a request in flight.
     pub in_flight: BTreeSet<EntryId>,
     /// Entries whose last attempt failed.
     pub attempts: BTreeMap<EntryId, FailedIssuance>,
@@ -84,9 +83,9 @@ pub struct RotationPlanInputs<'a> {
 pub enum RenewReason {
     /// Its authority is tainted.
     AuthorityTainted,
-    /// Its entry asks for another certificate now.
+    /// Its entry changed in a way that affects the certificate.
     EntryChanged,
-    /// Its drawn time has come.
+    /// Its randomized renewal time has been reached.
     Due,
 }
 
@@ -99,23 +98,21 @@ pub enum DropReason {
     Unused,
 }
 
-/// One thing to do.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RotationAction {
-    /// Forget the SVID.
     Drop { entry: EntryId, why: DropReason },
-    /// Tell streams to look again: an entry ended by itself.
+    /// Notify streams that an entry has expired.
     NotifyStreams,
-    /// Ask for a first SVID.
+    /// Request a first SVID.
     Issue { entry: EntryId },
-    /// Ask for the next SVID and keep the present one meanwhile.
+    /// Request a replacement, and keep the current SVID in the meantime.
     Renew { entry: EntryId, why: RenewReason },
 }
 
-/// What to do now, and when to ask again at the latest.
+/// The actions to take now, and the deadline for the next plan.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RotationPlan {
-    /// Drops first, then what a workload waits for, then renewals by expiry, then pre-fetching.
+    /// Ordered: drops, SVIDs that a workload is waiting for, renewals by expiry, prefetches.
     pub actions: Vec<RotationAction>,
     /// New values for [`CachedEntry::in_use_until`], to be stored before the next plan.
     pub uses: Vec<(EntryId, Timestamp)>,
@@ -188,7 +185,6 @@ impl RotationPlanner {
         self.selection.best().is_some_and(Rank::is_renewed)
     }
 
-    /// Decides what to do now.
     #[must_use]
     pub fn plan(&mut self, inputs: &RotationPlanInputs<'_>) -> RotationPlan {
         let mut plan = RotationPlan::default();
@@ -365,8 +361,7 @@ fn next_request(
     (due.max(not_before(inputs, held, svid.is_some())), urgency)
 }
 
-/// A time in the future was noted while the clock was ahead. What follows from it is due now, not when that hour
-/// comes.
+/// Treats a timestamp in the future, recorded while the clock was ahead, as already due.
 fn heard(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
     match at.since(inputs.now) {
         ahead if ahead > TAINT_RENEWAL_WINDOW => Timestamp::UNIX_EPOCH,
@@ -385,7 +380,7 @@ fn replaced_at(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Option<Tim
         .taint_replacement_time(&svid.authority_id, svid.jitter_seed)
 }
 
-/// When this SVID is to be renewed, and why then.
+/// Returns when and why this SVID is to be renewed.
 fn next_renewal(
     inputs: &RotationPlanInputs<'_>,
     entry: &CachedEntry,
@@ -416,9 +411,8 @@ fn not_before(inputs: &RotationPlanInputs<'_>, entry: &CachedEntry, has_svid: bo
         .map_or(Timestamp::UNIX_EPOCH, |attempt| attempt.retry_at)
 }
 
-/// When to try again after the given number of failures in a row: exponential, jittered between
-/// half and the whole. While there is an SVID, an attempt comes after at most a quarter of what is
-/// left of it, so that a server which comes back before the expiry is asked before the expiry.
+/// Returns the next retry time, using exponential backoff with jitter between 50% and 100%. The delay is capped at a
+/// quarter of the SVID's remaining validity, so that a server that recovers before expiry is reached in time.
 #[must_use]
 pub fn retry_at(
     now: Timestamp,
@@ -439,8 +433,7 @@ pub fn retry_at(
     end.map_or(at, |end| at.min(end))
 }
 
-/// The longest pause before the next attempt to renew what ends then: a quarter of what is left of
-/// it, but no less than `min_pause`.
+/// Returns the maximum renewal retry delay: a quarter of the remaining validity, but at least `min_pause`.
 #[must_use]
 pub fn max_renewal_retry_delay(
     now: Timestamp,

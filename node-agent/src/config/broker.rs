@@ -1,7 +1,6 @@
-//! The section `broker` of the agent's configuration.
+//! The `broker` section of the agent's configuration.
 //!
-//! Responsible for: its keys, and what they allow to whom. Always holds: without the section there is no socket for
-//! brokers; what is not named is not allowed. Not here: what a broker does with it (`broker_api`).
+//! Without it there is no broker socket. Anything not listed is denied.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -21,12 +20,12 @@ pub struct RawBroker {
     pub clients: Vec<RawBrokerClient>,
 }
 
-/// Who may ask for which workloads.
+/// A broker and the workloads that it may represent.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawBrokerClient {
     pub spiffe_id: String,
-    /// Paths below which the workloads' SPIFFE IDs are.
+    /// Path prefixes of the workloads' SPIFFE IDs.
     pub workloads: Vec<String>,
     pub references: Vec<ReferenceKind>,
 }

@@ -1,8 +1,6 @@
-//! The agent's configuration, checked.
+//! Validates the agent's configuration, reporting all errors at once.
 //!
-//! Responsible for: turning what was written into what can be run, reporting all faults at
-//! once. Always holds: a [`Config`] can be started; secrets in it are not printed. Not here: the
-//! files that it names.
+//! A [`Config`] is always valid, and never prints its secrets.
 
 use std::{
     fmt,
@@ -27,7 +25,7 @@ use crate::{
     workload::registry::WorkloadOptions,
 };
 
-/// What an agent attests with, if it has no identity yet.
+/// The evidence that an agent uses for node attestation.
 #[derive(Clone, PartialEq, Eq)]
 pub enum AttestationEvidence {
     /// The agent has no evidence: it must already have an identity.
@@ -35,7 +33,7 @@ pub enum AttestationEvidence {
     JoinToken(String),
     /// A file that holds a join token, read when it is needed.
     JoinTokenFile(PathBuf),
-    /// Something that the node can show whenever it has to.
+    /// A method that supports re-attestation.
     Method(AttestationMethod),
 }
 
@@ -53,9 +51,8 @@ impl fmt::Debug for AttestationEvidence {
 /// Where the key of the sealed cache is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CacheKeyLocation {
-    /// Nowhere: no cache on disk, and new SVIDs after a restart.
+    /// No disk cache. SVIDs are issued again after a restart.
     Off,
-    /// In this directory.
     Directory(PathBuf),
 }
 
@@ -67,27 +64,28 @@ pub struct Limits {
     pub connections: usize,
     /// Connections of one user.
     pub connections_per_uid: usize,
-    /// X.509-SVIDs that are held although no stream uses them.
+    /// X.509-SVIDs cached without an open stream.
     pub x509_svids: usize,
-    /// JWT-SVIDs that are held.
+    /// Cached JWT-SVIDs.
     pub jwt_svids: usize,
-    /// New JWT-SVIDs for the processes of one user, in each second.
+    /// New JWT-SVIDs per second, per user.
     pub jwt_svids_per_second_per_uid: u32,
     /// Open streams of one broker.
     pub streams_per_broker: usize,
-    /// Requests of one broker, in each second.
+    /// Requests per second, per broker.
     pub requests_per_second_per_broker: u32,
 }
 
 /// Longest name of a CSI driver.
 const DRIVER_NAME_MAX: usize = 63;
-/// How many seconds' worth of new tokens a user may have at once, after a pause.
+/// Burst size for new tokens, in seconds of the sustained rate.
 const NEW_TOKENS_BURST: u32 = 100;
-/// The same for requests of a broker: when it starts, it asks for all workloads of the node.
+/// Burst size for broker requests, in seconds of the sustained rate. At startup, a broker requests all workloads on the
+/// node.
 const BROKER_REQUESTS_BURST: u32 = 20;
 
 impl Limits {
-    /// How many new tokens each user may have.
+    /// Returns the per-user rate limit for new tokens.
     #[must_use]
     pub fn jwt_svid_issuance_rate(&self) -> Rate {
         let per_second = self.jwt_svids_per_second_per_uid;
@@ -97,7 +95,7 @@ impl Limits {
         }
     }
 
-    /// How many requests each broker may make.
+    /// Returns the per-broker request rate limit.
     #[must_use]
     pub fn broker_request_rate(&self) -> Rate {
         let per_second = self.requests_per_second_per_broker;
@@ -123,32 +121,30 @@ impl Default for Limits {
     }
 }
 
-/// A configuration that can be run.
+/// A validated agent configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
     pub trust_domain: TrustDomain,
     /// The servers' API.
     pub server_addresses: Vec<Address>,
-    /// For everything that is kept, but keys.
+    /// Directory for all persistent data except keys.
     pub data_dir: PathBuf,
-    /// For the agent's own key.
+    /// Directory for the agent's own key.
     pub keys_dir: PathBuf,
-    /// For the key of the sealed cache.
     pub cache_key: CacheKeyLocation,
     /// The Workload API's socket.
     pub socket_path: PathBuf,
     pub admin_socket_path: PathBuf,
-    /// What to attest with.
     pub evidence: AttestationEvidence,
-    /// The trust bundle to begin with.
+    /// The bootstrap trust bundle.
     pub trust_bundle_path: Option<PathBuf>,
     /// The pin of the trust-domain key.
     pub trust_domain_key: Option<TrustDomainKeyPin>,
     /// Where `/live`, `/ready` and `/metrics` are served.
     pub probes_address: Option<Address>,
-    /// Over how long pushes that carry no new SVID are spread.
+    /// Window over which pushes without a new SVID are spread.
     pub push_splay: Duration,
-    /// How long requests may still run when the agent stops.
+    /// Time allowed for running requests at shutdown.
     pub drain_grace: Duration,
     /// Claims of foreign tokens that `ValidateJWTSVID` passes on.
     pub allowed_foreign_jwt_claims: Vec<String>,
@@ -156,19 +152,15 @@ pub struct Config {
     pub broker: Option<BrokerOptions>,
     pub limits: Limits,
     pub workload: WorkloadOptions,
-    /// The driver that gives pods their sockets.
+    /// The CSI driver that mounts sockets into pods.
     pub csi: Option<CsiOptions>,
-    /// Names in secret discovery.
     pub sds: SdsResourceNames,
-    /// How log lines look.
     pub log_format: LogFormat,
-    /// What is logged.
     pub log_filter: String,
 }
 
 impl Config {
-    /// A configuration with defaults for everything that has one, for programs that embed an
-    /// agent: data, keys and sockets lie below `dir`.
+    /// Creates a default configuration with data, keys and sockets under `dir`, for applications that embed an agent.
     #[must_use]
     pub fn in_dir(trust_domain: TrustDomain, server_addresses: Vec<Address>, dir: &Path) -> Self {
         Self {
@@ -196,11 +188,11 @@ impl Config {
         }
     }
 
-    /// Checks what was written. `runtime_dir` is `XDG_RUNTIME_DIR`, if it is set: the default
-    /// place of the cache key, since it is gone after a reboot.
+    /// Validates a configuration. `runtime_dir` is `XDG_RUNTIME_DIR`, the default location of the cache key because a
+    /// reboot clears it.
     ///
     /// # Errors
-    /// Every fault there is.
+    /// Returns all validation errors.
     pub fn check(raw: RawConfig, runtime_dir: Option<&Path>) -> Result<Self, ConfigFaults> {
         let mut faults = FaultCollector::default();
         let trust_domain = match raw
@@ -328,15 +320,14 @@ fn names(raw: super::RawSds) -> SdsResourceNames {
     }
 }
 
-/// What is wrong with one key.
+/// A validation error for one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigFault {
     pub key: &'static str,
-    /// What is wrong with it.
     pub problem: String,
 }
 
-/// Everything that is wrong with a configuration.
+/// All validation errors of a configuration.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct ConfigFaults(pub Vec<ConfigFault>);
 
@@ -463,7 +454,7 @@ impl FaultCollector {
 }
 
 impl AttestationEvidence {
-    /// The key that it is under.
+    /// Returns the configuration key of this evidence.
     #[must_use]
     pub const fn key(&self) -> &'static str {
         match self {
@@ -472,10 +463,10 @@ impl AttestationEvidence {
         }
     }
 
-    /// The token, if there is one to be had.
+    /// Returns the join token, if there is one.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// Fails if the token file cannot be read.
     pub fn token(
         &self,
         disk: &dyn mintmark_runtime::disk::Disk,

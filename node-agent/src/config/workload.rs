@@ -1,7 +1,6 @@
-//! The section `workload` of the agent's configuration.
+//! The `workload` section of the agent's configuration.
 //!
-//! Responsible for: its keys, and what they mean for the attestors. Always holds: an attestor is on if it has a section,
-//! also an empty one; the environment is asked only for the node's name. Not here: what the attestors do.
+//! An attestor is enabled if its section is present, even if empty. Only the node name is read from the environment.
 
 use std::{
     ffi::OsString,
@@ -19,11 +18,9 @@ use crate::workload::{
     unix::{HASH_SIZE_MAX, UnixOptions},
 };
 
-/// Where a kubelet listens.
 const KUBELET_PORT: u16 = 10_250;
-/// The variable that has the name of the node, as for SPIRE's agent.
+/// The environment variable that holds the node name, as in SPIRE's agent.
 const NODE_NAME_ENV: &str = "MY_NODE_NAME";
-/// Where Docker listens.
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -41,32 +38,32 @@ pub struct RawWorkload {
     pub docker: Option<RawDocker>,
 }
 
-/// Which kubelet is asked, and how.
+/// Connection settings for the kubelet.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawK8s {
     /// `host:port`.
     pub kubelet: Option<String>,
-    /// PEM: who vouches for the kubelet's certificate.
+    /// PEM file of the CA that signed the kubelet's certificate.
     pub kubelet_ca: Option<PathBuf>,
     /// Whether its certificate is checked.
     pub verify_kubelet: Option<bool>,
-    /// The token that the agent shows.
+    /// The token that the agent presents to the kubelet.
     pub token_path: Option<PathBuf>,
-    /// The node's name or address, where the kubelet is if `kubelet` does not say.
+    /// The node's name or address, used to reach the kubelet if `kubelet` is unset.
     pub node_name: Option<String>,
-    /// The variable that has it.
+    /// The environment variable that holds the node name.
     pub node_name_env: Option<String>,
 }
 
-/// Which container engine is asked.
+/// Connection settings for the container engine.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawDocker {
     pub socket: Option<PathBuf>,
 }
 
-/// A section that is there, also if nothing is in it: in YAML that is `null`.
+/// Deserializes an empty section, which is `null` in YAML, as present.
 pub(super) fn present<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -132,7 +129,7 @@ impl RawK8s {
 }
 
 impl RawDocker {
-    /// SPIRE's configuration has the socket as a URL.
+    /// Also accepts the socket as a URL, as in SPIRE's configuration.
     fn check(self) -> PathBuf {
         let socket = self.socket.unwrap_or_else(|| DOCKER_SOCKET.into());
         let path = socket
@@ -150,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// The options of a section, on a node that calls itself so.
+    /// Parses a section with `node` as the node name in the environment.
     fn options(section: &str, node: Option<&str>) -> Option<WorkloadOptions> {
         let mut raw: RawWorkload = parse(section, ConfigFormat::Yaml, Path::new("a.yaml")).unwrap();
         raw.read_environment(&|name| node.filter(|_| name == "MY_NODE_NAME").map(Into::into));

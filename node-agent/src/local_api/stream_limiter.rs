@@ -1,6 +1,4 @@
-//! How many streams each user or broker has open.
-//!
-//! Always holds: a stream that ends gives its place back. Not here: what is on the streams.
+//! Limits the number of open streams per user or broker.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +10,7 @@ use tonic::{Code, Status};
 
 use crate::{code, grpc_status};
 
-/// Counts open streams per user or broker, so that one cannot take what others need.
+/// Counts open streams per user or broker, so that one cannot starve the others.
 #[derive(Clone, Debug)]
 pub struct StreamLimiter {
     open: Arc<Mutex<BTreeMap<String, usize>>>,
@@ -21,7 +19,7 @@ pub struct StreamLimiter {
 }
 
 impl StreamLimiter {
-    /// At most this many streams for each; `counted` shows how many there are in all.
+    /// `open_streams` reports the total across all owners.
     #[must_use]
     pub fn new(max_streams_per_owner: usize, open_streams: Gauge) -> Self {
         Self {
@@ -31,18 +29,18 @@ impl StreamLimiter {
         }
     }
 
-    /// Takes a place for a user's stream.
+    /// Reserves a stream slot for a user.
     ///
     /// # Errors
-    /// `ResourceExhausted` when the user has its share.
+    /// Returns `ResourceExhausted` if the user is at the limit.
     pub fn open(&self, uid: u32) -> Result<StreamSlot, Status> {
         self.open_for_owner(&format!("uid {uid}"))
     }
 
-    /// Takes a place for a stream of whoever is called so.
+    /// Reserves a stream slot for a named owner.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`Self::open`].
     pub fn open_for_owner(&self, owner: &str) -> Result<StreamSlot, Status> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = open.entry(owner.to_owned()).or_insert(0);
@@ -62,7 +60,7 @@ impl StreamLimiter {
         })
     }
 
-    /// How many are open.
+    /// Returns the total number of open streams.
     #[must_use]
     pub fn count(&self) -> usize {
         self.open
@@ -73,7 +71,7 @@ impl StreamLimiter {
     }
 }
 
-/// An open stream's place; dropping it gives it back.
+/// An open stream's slot, released on drop.
 #[derive(Debug)]
 pub struct StreamSlot {
     streams: StreamLimiter,

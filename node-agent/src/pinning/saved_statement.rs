@@ -1,9 +1,8 @@
-//! The last statement of the trust-domain key from servers that accepted this agent.
+//! Persists the last statement of the trust-domain key from servers that accepted this agent.
 //!
-//! Responsible for: keeping it, on disk too. Servers that went on from an older backup do not know the authorities that
-//! signed last: this statement names them, and the backup has the key that signed it. Always holds: it is replaced only
-//! while servers accept the agent, so never by one of servers that have yet to learn what they lost. Not here: when it
-//! is shown (`pinning`, `agent_svid::resume`).
+//! Servers restored from an older backup do not know the most recent authorities. This statement lists them, and the
+//! backup contains the key that signed it. It is replaced only while servers accept the agent, so never by restored
+//! servers that have not recovered yet.
 
 use std::{
     io,
@@ -25,9 +24,9 @@ use tokio::sync::watch;
 use super::PinnedTrustDomainKey;
 use crate::{cache::AgentCache, code, server_client::ServerClient, statement::VerifiedStatement};
 
-/// Over how long the agents of a fleet spread their questions after the bundle has changed.
+/// Window over which a fleet spreads its requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);
-/// When a statement that was not given is asked for again, at first and at most.
+/// Backoff limits for fetching a statement.
 const FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
 const FETCH_RETRY_MAX: Duration = Duration::from_secs(300);
 
@@ -41,7 +40,7 @@ struct StatementRecord {
     signed: GetStatementResponse,
 }
 
-/// The statement. A clone is another handle of the same.
+/// The saved statement. Clones share state.
 #[derive(Clone, Debug)]
 pub struct SavedTrustStatement {
     host: Host,
@@ -60,7 +59,7 @@ fn decode(bytes: &[u8]) -> Option<StatementRecord> {
 }
 
 impl SavedTrustStatement {
-    /// Reads what was kept. A file that cannot be read counts as none: there will be another statement.
+    /// Loads the saved statement. An unreadable file is ignored, since a new statement will be fetched.
     pub fn open(host: Host, file: PathBuf) -> Self {
         let kept = match host.disk.read(&file) {
             Ok(bytes) => decode(&bytes),
@@ -77,7 +76,7 @@ impl SavedTrustStatement {
         }
     }
 
-    /// The statement, to be shown to servers.
+    /// Returns the statement in the form sent to servers.
     pub fn to_response(&self) -> Option<GetStatementResponse> {
         let kept = self
             .statement_record
@@ -86,7 +85,7 @@ impl SavedTrustStatement {
         kept.as_ref().map(|kept| kept.signed.clone())
     }
 
-    /// The public key of the audit log in this epoch, if it tells of that.
+    /// Returns the audit log's public key, if the statement is for `epoch`.
     pub fn log_vkey(&self, epoch: u64) -> Option<String> {
         let kept = self
             .statement_record
@@ -96,7 +95,7 @@ impl SavedTrustStatement {
         kept.map(|kept| kept.log_vkey.clone())
     }
 
-    /// Whether it tells of an older bundle than this.
+    /// Returns true if the statement is missing or older than `than`.
     fn is_older(&self, than: BundlePosition) -> bool {
         let kept = self
             .statement_record
@@ -105,7 +104,7 @@ impl SavedTrustStatement {
         kept.as_ref().is_none_or(|kept| kept.position < than)
     }
 
-    /// Drops it: it tells of another cluster.
+    /// Discards the statement after the cluster was replaced.
     pub fn forget(&self) {
         *self
             .statement_record
@@ -139,7 +138,7 @@ impl SavedTrustStatement {
 }
 
 impl PinnedTrustDomainKey {
-    /// Keeps a statement about each bundle that servers send, for as long as they are `connected`.
+    /// Fetches and saves a statement for each new bundle, while `connected`.
     pub async fn save_statements(
         self,
         cache: AgentCache,
@@ -167,14 +166,15 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Whether the server that was asked gave a statement that names its authorities. Earlier releases give none.
+    /// Fetches and saves a statement that lists the authorities, and returns whether it succeeded. Older releases do
+    /// not provide one.
     async fn keep_statement(&self, servers: &ServerClient, cache: &AgentCache) -> bool {
         let Some(server) = servers.current() else {
             return false;
         };
         let min_epoch_and_sequence = cache.current().bundle_epoch_and_sequence();
-        // Without a nonce, so that the server signs once for all agents. The connection has verified it, and what is older
-        // than `seen` does not count.
+        // Omit the nonce, so that the server can sign once for all agents. The connection is verified, and stale
+        // statements are rejected.
         let question = GetStatementRequest::default();
         let asked = self.signed_statement(
             servers.channel(&server),

@@ -1,12 +1,11 @@
-//! Asking servers until one answers.
+//! Hedged calls: tries servers in order until one responds.
 //!
-//! Responsible for: when the next server is asked, and whose answer counts. Always holds: a server
-//! that fails is followed by the next at once, one that is silent after a patience that doubles; no
-//! more than [`CONCURRENT_CALLS_MAX`] are asked at a time, of which the older is given up for the next one; each
-//! is asked once, and again only while another keeps the call waiting; when one denies the agent, all
-//! others are asked at once, and what most servers deny is denied; a call ends within
-//! [`CALL_DEADLINE`]. Not here: which server comes first (`order`), how long the patience is
-//! (`hedge_delay`), connections.
+//! - After a failure, the next server is tried immediately. After no response, it is tried after a delay that doubles
+//!   each time.
+//! - At most [`CONCURRENT_CALLS_MAX`] requests are in flight. The oldest is abandoned to make room.
+//! - A server is retried only while another is keeping the call waiting.
+//! - If one server denies the agent, all others are queried immediately, and a denial by the majority is final.
+//! - A call completes within [`CALL_DEADLINE`].
 
 use std::{
     collections::VecDeque,
@@ -22,44 +21,40 @@ use tonic::Status;
 
 use super::hedge_delay::HedgeDelays;
 
-/// How long a call may take, whoever is asked; longer than an election.
+/// Overall deadline of a call, longer than an election.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(20);
-/// How many servers are asked at a time, while none denies the agent.
+/// Maximum concurrent requests, unless a server has denied the agent.
 const CONCURRENT_CALLS_MAX: usize = 2;
 
-/// What a failure says.
+/// The classification of a failed request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CallFailure {
-    /// That this server cannot answer; another may.
+    /// This server is unavailable, but another may respond.
     ServerUnavailable,
-    /// That it cannot be verified with the bundle at hand. When most cannot, the bundle is outdated, and
-    /// it helps to say so rather than to ask on.
+    /// The current bundle cannot verify the server. If that applies to most servers, the bundle is outdated and the
+    /// call fails early.
     UnverifiedServer,
-    /// What is believed when no other server contradicts, or most servers say so: that the agent is denied, or
-    /// that it has missed nothing.
+    /// The agent is denied, or its bundle is already current. Accepted if most servers agree or none contradicts it.
     NeedsConfirmation,
-    /// What every server would say.
+    /// Every server would reject the request.
     RequestRejected,
 }
 
-/// What was seen of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ServerObservation {
-    /// It is asked although another has not answered yet.
+    /// It was sent a request because another server had not responded yet.
     HedgedRequestSent,
-    /// It answered, and took so long.
+    /// It responded after this long.
     Answered(Duration),
-    /// It cannot answer.
     Failed,
-    /// Another was quicker, although this one was asked before.
+    /// A server that was tried later responded first.
     SlowerThanOtherServer,
 }
 
-/// Asks `servers` in their order; see the module.
+/// Tries `servers` in order, as described in the module documentation.
 ///
 /// # Errors
-/// What every server would say; else that the agent is denied; else that a server is a stranger; else the last
-/// failure.
+/// In order of precedence: a rejection of the request, a denial, an unverifiable server, or the last failure.
 pub(super) async fn call_with_hedging<T, E, F>(
     servers: Vec<Address>,
     mut hedge_delays: HedgeDelays,
@@ -79,7 +74,7 @@ where
     while !round.asked.is_empty() {
         tokio::select! {
             biased;
-            // An answer that has arrived counts, even if the time is up.
+            // Prefer a response that has arrived, even if the deadline has passed.
             (asked, answer) = round.answered() => match answer {
                 Ok(answer) => {
                     for earlier in round.asked_before(&asked) {
@@ -94,7 +89,7 @@ where
                     match failure {
                         CallFailure::ServerUnavailable => {
                             observe(&asked.server, ServerObservation::Failed);
-                            // Only such a server may have another answer later.
+                            // Only an unavailable server is worth retrying.
                             round.again.push_back(asked.server);
                         }
                         CallFailure::UnverifiedServer => observe(&asked.server, ServerObservation::Failed),
@@ -105,7 +100,7 @@ where
                     }
                     if !failures.is_final() && round.ask_next(&send_request) {
                         due = Instant::now() + hedge_delays.next_delay();
-                        // A dead server must not keep the others from contradicting.
+                        // A dead server must not keep the others from contradicting the denial.
                         while failures.denial.is_some() && round.ask_next(&send_request) {}
                     }
                 }
@@ -133,20 +128,20 @@ where
     Err(failures.into_error(!round.asked.is_empty()))
 }
 
-/// A server that was asked and has not answered yet.
+/// A request that is awaiting its response.
 struct PendingCall<F> {
     server: Address,
     since: Instant,
     answer: Pin<Box<F>>,
 }
 
-/// Who was asked and who is still to be.
+/// The servers of one call, by status.
 struct CallRound<F> {
-    /// Not asked yet.
+    /// Not tried yet.
     fresh: VecDeque<Address>,
-    /// Asked in vain.
+    /// Failed, and eligible for a retry.
     again: VecDeque<Address>,
-    /// Being asked, the older first.
+    /// In flight, oldest first.
     asked: Vec<PendingCall<F>>,
 }
 
@@ -167,13 +162,13 @@ impl<F> CallRound<F> {
         });
     }
 
-    /// Asks the next that was not asked yet, if there is one.
+    /// Sends the request to the next untried server, if any.
     fn ask_next(&mut self, ask: impl Fn(Address) -> F) -> bool {
         let next = self.fresh.pop_front();
         next.map(|server| self.ask(server, ask)).is_some()
     }
 
-    /// Asks one more, if there is one. Returns whom it gave up for that.
+    /// Sends a hedged request, if a server is left. Returns the server that was abandoned to make room.
     fn ask_too(
         &mut self,
         ask: impl Fn(Address) -> F,
@@ -187,7 +182,7 @@ impl<F> CallRound<F> {
         given_up
     }
 
-    /// Those that were asked earlier than this one and have not answered.
+    /// Returns the pending requests that were sent before this one.
     fn asked_before(&self, pending_call: &PendingCall<F>) -> impl Iterator<Item = &PendingCall<F>> {
         let since = pending_call.since;
         self.asked.iter().filter(move |one| one.since < since)
@@ -195,7 +190,7 @@ impl<F> CallRound<F> {
 }
 
 impl<T, E, F: Future<Output = Result<T, E>>> CallRound<F> {
-    /// The next answer. Nothing is lost when it is not waited for.
+    /// Waits for the next response. Cancel safe.
     async fn answered(&mut self) -> (PendingCall<F>, Result<T, E>) {
         poll_fn(|context| self.poll(context)).await
     }
@@ -219,7 +214,7 @@ struct Failures<E> {
     denial: Option<E>,
     stranger: Option<E>,
     of_server: Option<E>,
-    /// How many servers there are, how many of them deny the agent, and how many are strangers.
+    /// Number of servers in total, that denied the agent, and that could not be verified.
     servers: usize,
     denials: usize,
     strangers: usize,
@@ -239,7 +234,7 @@ impl<E: From<Status>> Failures<E> {
     }
 
     fn note(&mut self, failure: CallFailure, error: E) {
-        // Neither is asked again.
+        // Neither kind is retried, so each server counts once.
         self.denials += usize::from(failure == CallFailure::NeedsConfirmation);
         self.strangers += usize::from(failure == CallFailure::UnverifiedServer);
         let kept = match failure {
@@ -251,21 +246,21 @@ impl<E: From<Status>> Failures<E> {
         *kept = Some(error);
     }
 
-    /// Whether no other server is worth asking.
+    /// Returns true if trying another server is pointless.
     const fn is_final(&self) -> bool {
         self.of_request.is_some()
     }
 
-    /// Whether most servers deny the agent, or cannot be verified. A server denies an agent only after a read index
-    /// confirmed it, so one that does is right unless it is broken. But an identity that is removed by mistake is
-    /// costly, so most have to agree.
+    /// Returns true if most servers deny the agent or cannot be verified. A server confirms a denial with a read index,
+    /// so one denial is correct unless that server is faulty. A majority is still required, because deleting an
+    /// identity by mistake is costly.
     const fn most_agree(&self) -> bool {
         let most = self.servers / 2;
         self.denials > most || self.strangers > most
     }
 
-    /// Whether those that are still being asked had their time to contradict: a refusal may only
-    /// tell that another server has just done what was asked.
+    /// Returns true if the call should end once the hedge delay expires. Pending requests get that long, because a
+    /// rejection may only mean that another server has just processed the request.
     fn ends_after_patience<F>(&self, round: &CallRound<F>) -> bool {
         let all_asked = round.fresh.is_empty();
         self.is_final() || (self.denial.is_some() && all_asked)

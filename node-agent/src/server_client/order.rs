@@ -1,14 +1,13 @@
-//! In which order servers are asked.
+//! The order in which servers are tried, over the deduplicated configured and learned addresses.
 //!
-//! Responsible for: addresses from the configuration and those learned, each once. Always holds: the
-//! server that answered last comes first, and one that did not answer comes after all others, so
-//! that nobody waits for it again while another answers. Not here: asking (`hedged_call`).
+//! The server that responded last is first. One that failed moves to the back, so that calls do not wait for it while
+//! another is available.
 
 use std::collections::BTreeSet;
 
 use mintmark_runtime::network::Address;
 
-/// All known servers, the one that is asked first in front.
+/// All known servers in order of preference.
 #[derive(Debug, Default)]
 pub(super) struct ServerOrder {
     configured: Vec<Address>,
@@ -42,7 +41,7 @@ impl ServerOrder {
         self.arrange();
     }
 
-    /// What is known keeps its place; what is new comes last.
+    /// Keeps known servers in place and appends new ones.
     fn arrange(&mut self) {
         let known: Vec<_> = self.configured.iter().chain(&self.learned).collect();
         self.order.retain(|address| known.contains(&address));
@@ -51,7 +50,7 @@ impl ServerOrder {
         self.order.extend(new.cloned());
     }
 
-    /// Asks this one first from now on.
+    /// Moves a server to the front.
     pub(super) fn prefer(&mut self, address: &Address) {
         if let Some(at) = self.place(address) {
             let one = self.order.remove(at);
@@ -59,7 +58,7 @@ impl ServerOrder {
         }
     }
 
-    /// Asks this one last from now on.
+    /// Moves a server to the back.
     pub(super) fn deprioritize(&mut self, address: &Address) {
         if let Some(at) = self.place(address) {
             let one = self.order.remove(at);

@@ -1,4 +1,4 @@
-//! The agent's identity on a disk that loses power at any operation.
+//! Tests the identity store with a power cut at every operation.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use mintmark_runtime::testing::disk::{FaultCoverage, SimDisk};
@@ -14,7 +14,7 @@ fn open(disk: &SimDisk) -> Result<IdentityStore, IdentityStoreError> {
     IdentityStore::open(Arc::new(disk.clone()), test_trust_domain(), data, keys)
 }
 
-/// What a server issues for this key; the draw tells one from another.
+/// Simulates an issued SVID for `key`. `draw` distinguishes SVIDs.
 fn issued(key: &KeyWithCsr, draw: u64) -> StoredIdentity {
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI(AGENT.try_into().unwrap())];
@@ -39,13 +39,12 @@ fn note() -> DenialRecord {
     }
 }
 
-/// What the store acknowledged.
 #[derive(Debug, Default, Clone)]
 struct AcknowledgedWrites {
-    /// Draw of the SVID that was kept, and of the one that was being kept.
+    /// `draw` of the last saved SVID, and of the one being saved.
     kept: Option<u64>,
     keeping: Option<u64>,
-    /// The key that a server heard of.
+    /// The last key sent to a server.
     told: Option<Vec<u8>>,
     forgetting: bool,
     forgotten: bool,
@@ -85,7 +84,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
             found == said.kept || found == said.keeping,
             "{context}: {found:?} of {said:?}"
         );
-        // Whatever key a server may have heard of can still be shown.
+        // Any key that a server may have seen is still available.
         let known = store.current_and_next_keys().unwrap();
         let told = said.told.as_ref();
         assert!(
@@ -93,7 +92,7 @@ fn check(disk: &SimDisk, said: &AcknowledgedWrites, context: &str) {
             "{context}"
         );
     }
-    // And the agent can go on: with the same key if its answer may have been lost.
+    // The agent can continue, with the same key if a response may have been lost.
     let key = store.next_key(None).unwrap();
     store.save(&issued(&key, 9)).unwrap();
     assert_eq!(
@@ -118,7 +117,7 @@ fn a_crash_at_any_operation_leaves_the_old_identity_or_the_new_one_whole() {
             let mut said = AcknowledgedWrites::default();
             let _ = live(&disk, &mut said);
             let disk = disk.restart();
-            // Reading may have to finish what was cut off; power goes again in that.
+            // Loading may complete an interrupted write, so cut power again during it.
             disk.cut_power_at_operation(disk.operations().total() + seed * 2);
             let _ = open(&disk).and_then(|store| store.load());
             disk.cut_power();
