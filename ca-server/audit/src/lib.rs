@@ -1,8 +1,7 @@
-//! The audit log as its readers meet it: leaves that are committed, in order, for ever.
+//! The read side of the audit log: an ordered, append-only sequence of committed leaves.
 //!
-//! Always: readers never hold up whoever writes the log.
-//!
-//! Not here: what a leaf says (`mintmark_state::audit`), and where leaves are stored (`mintmark_consensus::store`).
+//! Readers never block writers. `mintmark_state::audit` defines the content of leaves, and `mintmark_consensus::store`
+//! stores them.
 
 #![allow(
     missing_docs,
@@ -58,11 +57,11 @@ pub struct AuditLog {
 }
 
 impl AuditLog {
-    /// Opens the recorded hashes and the search index of `leaves` in `folder`, and starts the tasks that go on
-    /// recording. The leaves themselves lie in `leaves_folder`.
+    /// Opens the recorded hashes and the search index in `folder`, and starts the tasks that keep them up to date.
+    /// `leaves_folder` is where the leaves themselves are stored.
     ///
     /// # Errors
-    /// When the file cannot be used.
+    /// Fails if a store is unusable.
     pub async fn start(
         host: &Host,
         leaves: Arc<dyn CommittedLeaves>,
@@ -91,7 +90,7 @@ impl AuditLog {
         })
     }
 
-    /// Starts to copy the log to a sink. With a `relay`, other servers do so too.
+    /// Starts exporting the log to a sink. With a `sink_coordinator`, the sink is shared with other servers.
     pub fn start_sink(
         &self,
         sink: Box<dyn AuditSink>,
@@ -110,7 +109,7 @@ impl AuditLog {
         tasks.spawn("audit sink", task.run(tasks.cancellation_token()));
     }
 
-    /// Starts to erase leaves that have been kept long enough. Call it after all sinks have started.
+    /// Starts erasing leaves that are past their retention period. Call it after all sinks have started.
     pub fn start_retention(&self, host: &Host, consensus: Consensus, folder: &Path, tasks: &Tasks) {
         let retention = RetentionJob {
             leaves: Arc::clone(&self.leaves),
@@ -127,13 +126,13 @@ impl AuditLog {
         tasks.spawn("audit retention", retention.run(consensus, schedule));
     }
 
-    /// Has hashes take the places of leaves that no server has any more, and starts to index them as that.
+    /// Enables replacing leaves lost on all servers with their hashes, and reindexes them as lost.
     pub fn start_lost_leaf_replacement(&self, consensus: &Consensus, tasks: &Tasks) {
         let (consensus, ending) = (consensus.clone(), tasks.cancellation_token());
         let (hashes, search) = (self.hashes.clone(), self.search.clone());
         let mut lost = consensus.watch_lost_leaves();
         tasks.spawn("lost audit leaves", async move {
-            // Older releases take a hash for the text.
+            // Older releases would mistake a placeholder for the leaf's content.
             let mut applied = consensus.watch_position();
             while consensus.read(State::format_version) < FORMAT_AUDIT_ERASURE {
                 let Some(Ok(())) = ending.run_until_cancelled(applied.changed()).await else {
@@ -153,19 +152,19 @@ impl AuditLog {
         });
     }
 
-    /// What is wrong with the sinks that do not take leaves.
+    /// Describes the sinks that are failing.
     #[must_use]
     pub fn sink_problems(&self) -> Vec<String> {
         self.sink_problems.list()
     }
 
-    /// Bytes that the log takes on this server's disk.
+    /// Returns the log's size on this server's disk.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
         self.room.total_bytes()
     }
 
-    /// How much room the log takes here, and how fast it grows.
+    /// Returns the log's disk usage and growth rate on this server.
     pub async fn growth(&self, now: Timestamp) -> LogGrowth {
         let size = self.leaves.head().size;
         self.room
@@ -186,7 +185,6 @@ impl AuditLog {
         measured.await.ok()
     }
 
-    /// The log, to be read.
     #[must_use]
     pub fn reader(&self) -> LogReader {
         LogReader {
@@ -195,13 +193,11 @@ impl AuditLog {
         }
     }
 
-    /// The index for searching the log.
     #[must_use]
     pub fn search(&self) -> &SearchIndex {
         &self.search
     }
 
-    /// The recorded hashes.
     #[must_use]
     pub fn hashes(&self) -> &HashStore {
         &self.hashes

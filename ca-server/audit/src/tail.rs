@@ -1,10 +1,7 @@
-//! Reading the log from some leaf on, and going on as leaves are committed.
+//! Streams the audit log from a given leaf, optionally following new commits.
 //!
-//! Always: leaves come in order and without gaps; a chunk is bounded, and the next one is read only
-//! when the last one was taken, so that a slow reader costs a chunk of memory; a reader that says where
-//! it stopped goes on exactly there.
-//!
-//! Not here: who may read (`ca_server::policy`), and the wire (`ca_server::api::audit`).
+//! Leaves arrive in order and without gaps, and a reader can resume exactly where it stopped. Chunks are bounded and
+//! read on demand, so a slow reader holds only one in memory.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -21,11 +18,10 @@ use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
 pub const CHUNK_LEAVES_MAX: u64 = 1_000;
-/// Bytes of leaves in one chunk, about: the last leaf may exceed it. Far below the 4 MiB that gRPC
-/// clients take by default.
+/// Soft size limit of a chunk, which the last leaf may exceed. Well below the default 4 MiB limit of gRPC clients.
 pub const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
-/// The log at one moment.
+/// The size and root of the log at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogHead {
     /// Number of leaves.
@@ -34,13 +30,12 @@ pub struct LogHead {
     pub root: Hash,
 }
 
-/// Why leaves cannot be read.
 #[derive(Debug, Error)]
 pub enum LeavesError {
     /// They are being fetched from other servers.
     #[error("audit leaf {0} is not on this server yet")]
     NotFetchedYet(u64),
-    /// The log is shorter.
+    /// The range extends past the end of the log.
     #[error("the audit log has {size} leaves")]
     BeyondEnd {
         /// Number of leaves.
@@ -50,24 +45,23 @@ pub enum LeavesError {
     Store(#[source] Box<dyn Error + Send + Sync>),
 }
 
-/// Where committed leaves come from.
+/// A source of committed leaves.
 #[async_trait]
 pub trait CommittedLeaves: Send + Sync + Debug {
-    /// Name of the log: its origin. `None` before there is a cluster.
+    /// Returns the log's origin, which is its name, or `None` before the cluster exists.
     fn origin(&self) -> Option<String>;
 
-    /// The log as this server has applied it.
+    /// Returns the head as applied on this server.
     fn head(&self) -> LogHead;
 
     /// Waits until the log has more than `size` leaves. Cancel safe.
     async fn wait_for_growth(&self, size: u64);
 
-    /// The leaves from `start` up to, not including, `end`, which is more than `start`: at least one,
-    /// fewer than asked when they take more than `bytes_max`.
+    /// Reads the non-empty range `start..end`, stopping early at `bytes_max`. Returns at least one leaf.
     async fn read(&self, start: u64, end: u64, bytes_max: usize)
     -> Result<Vec<Bytes>, LeavesError>;
 
-    /// Stores what is left of leaves in their places.
+    /// Overwrites leaves with their erased forms.
     async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), LeavesError>;
 
     /// Whether files may be written in a layout that releases before format 6 cannot read.
@@ -76,14 +70,14 @@ pub trait CommittedLeaves: Send + Sync + Debug {
     }
 }
 
-/// A leaf is stored a moment after the state counts it: how often it is looked for, and the pause in between.
+/// Retry count and delay for reading a leaf, which is stored shortly after the state counts it.
 const STORING_TRIES: u32 = 1_000;
 const STORING_PAUSE: Duration = Duration::from_millis(2);
 
-/// Reads leaves that the head has counted, waiting until they are stored.
+/// Reads leaves that the head includes, waiting until they are stored.
 ///
 /// # Errors
-/// When they are absent, or not stored for seconds, or the store fails.
+/// Fails if they are missing, are not stored within a few seconds, or the store fails.
 pub async fn read_when_stored(
     leaves: &dyn CommittedLeaves,
     start: u64,
@@ -93,7 +87,7 @@ pub async fn read_when_stored(
     let mut stored = end;
     for _ in 0..STORING_TRIES {
         match leaves.read(start, stored, bytes_max).await {
-            // Nothing would tell this from the end of the log.
+            // An empty result would be indistinguishable from the end of the log.
             Ok(read) if read.is_empty() => return Err(LeavesError::NotFetchedYet(start)),
             Err(LeavesError::BeyondEnd { size }) if size > start => stored = size.min(end),
             Err(LeavesError::BeyondEnd { .. }) => tokio::time::sleep(STORING_PAUSE).await,
@@ -103,21 +97,20 @@ pub async fn read_when_stored(
     Err(LeavesError::NotFetchedYet(start))
 }
 
-/// Hashes of leaves as they were recorded when the leaves were appended, kept apart from them.
+/// Leaf hashes recorded at append time and stored separately from the leaves.
 #[async_trait]
 pub trait RecordedHashes: Send + Sync + Debug {
-    /// The hashes from `start` up to, not including, `end`; fewer at the end of what is recorded.
+    /// Returns the hashes in `start..end`, or fewer if the rest is not recorded yet.
     async fn leaf_hashes(&self, start: u64, end: u64) -> Result<Vec<Hash>, LeavesError>;
 }
 
-/// What a reader asks for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TailRequest {
     /// The first leaf; with `from_end`, how many leaves before the end.
     pub start: u64,
-    /// Go on with leaves to come.
+    /// Keep streaming as new leaves are committed.
     pub follow: bool,
-    /// End after this many leaves; 0: never.
+    /// Maximum number of leaves, or 0 for no limit.
     pub limit: u64,
     /// Count `start` from the end.
     pub from_end: bool,
@@ -135,38 +128,32 @@ pub struct LeafChunk {
     pub tree_size: u64,
 }
 
-/// Why a reader gets no more leaves.
+/// The reason that a stream of leaves failed.
 #[derive(Debug, Error)]
 pub enum TailError {
-    /// It asks for leaves that do not exist.
     #[error("leaf {start} is outside the log, which has {size} leaves")]
     OutOfRange {
-        /// The leaf asked for.
         start: u64,
-        /// The size of the log.
         size: u64,
     },
-    /// They cannot be read.
     #[error("the log cannot be read")]
     Leaves(#[from] LeavesError),
-    /// The server ends.
     #[error("this server is shutting down")]
     ShuttingDown,
 }
 
-/// What a reader reads from.
 #[derive(Debug, Clone)]
 pub struct LogReader {
     pub leaves: Arc<dyn CommittedLeaves>,
-    /// Their recorded hashes, where they are kept.
+    /// The recorded hashes, if available.
     pub hashes: Option<Arc<dyn RecordedHashes>>,
 }
 
 impl LogReader {
-    /// Streams leaves as asked, until the end of the log, the limit or `shutdown`.
+    /// Streams leaves until the end of the log, the limit, or `shutdown`.
     ///
     /// # Errors
-    /// When it should begin beyond the end of the log.
+    /// Fails if the start is past the end of the log.
     pub fn tail(
         &self,
         request: TailRequest,
@@ -213,7 +200,7 @@ impl LogReader {
         }
     }
 
-    /// A chunk that begins at `start` and ends before `end`, which is more.
+    /// Reads the first chunk of the non-empty range `start..end`.
     async fn chunk(&self, start: u64, end: u64, tree_size: u64) -> Result<LeafChunk, LeavesError> {
         let end = end.min(start.saturating_add(CHUNK_LEAVES_MAX));
         let leaves = read_when_stored(&*self.leaves, start, end, CHUNK_BYTES_MAX).await?;
@@ -223,7 +210,7 @@ impl LogReader {
             None => Vec::new(),
         };
         leaf_hashes.truncate(leaves.len());
-        // What was appended just now is not recorded yet, nor can it have been altered since.
+        // Leaves that were just appended have no recorded hash yet, and cannot have been altered.
         let unrecorded = leaves.iter().skip(leaf_hashes.len());
         let unrecorded: Vec<Hash> = unrecorded.map(|leaf| stored_hash(leaf)).collect();
         leaf_hashes.extend(unrecorded);

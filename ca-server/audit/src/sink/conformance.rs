@@ -1,7 +1,7 @@
-//! What every kind of sink has to do, whatever is at its other end.
+//! Conformance tests that every kind of sink must pass.
 //!
-//! Always: a sink runs as in the product, in a task over the log, and its machine, network and receiver misbehave in
-//! virtual time. A receiver that gets a leaf twice drops it by log and index, as whoever reads the copies does.
+//! Each sink runs as in production, while its host, network and receiver fail in virtual time. Receivers deduplicate
+//! leaves by log and index, as real consumers do.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::collections::BTreeSet;
@@ -26,18 +26,18 @@ mod receivers;
 
 use receivers::{ReceiverKind, TestReceivers};
 
-/// What is wrong for a while.
+/// A temporary fault of a receiver, or of a file sink's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReceiverFault {
-    /// Nobody is there; the disk refuses everything.
+    /// The receiver is unreachable, or every disk operation fails.
     Down,
-    /// It takes longer than anybody waits, and then has it.
+    /// The receiver stores the batch, but responds after the timeout.
     Slow,
-    /// It says something that makes no sense, such as a proxy's login page; the disk fails now and then.
+    /// The receiver returns an invalid response, such as a proxy's login page, or the disk fails intermittently.
     Garbage,
-    /// Every other connection leads to a back-end that finds fault with everything.
+    /// Every other connection reaches a backend that rejects everything.
     Halved,
-    /// The connection ends in the middle of a batch; the disk is full.
+    /// The connection is cut in the middle of a batch, or the disk is full.
     CutOff,
 }
 
@@ -50,14 +50,14 @@ const RECEIVER_FAULTS: [ReceiverFault; 5] = [
 ];
 
 const COPY: &str = "/audit.jsonl";
-/// Leaves that come at once: enough for a connection to be cut in the middle of them.
+/// Leaves appended at once, enough for a connection to be cut partway through.
 const LEAVES: u64 = 60;
 const TWO_BATCHES: u64 = BATCH_LEAVES_MAX + 5;
 
-/// A server's machine and what its sinks lead to.
+/// A server's host and the destinations of its sinks.
 struct SinkTestEnvironment {
     machine: MemoryHost,
-    /// The disk with the copy in a file.
+    /// The file sink's disk.
     copies: SimDisk,
     receivers: TestReceivers,
 }
@@ -82,7 +82,7 @@ impl SinkTestEnvironment {
         }
     }
 
-    /// The sink as a server makes it that starts now.
+    /// Builds the sink as a starting server would.
     fn sink(&self, kind: ReceiverKind) -> Box<dyn AuditSink> {
         let disk = Arc::new(self.machine.disk.clone());
         match self.receivers.receiver(&self.machine, kind) {
@@ -136,7 +136,7 @@ impl SinkTestEnvironment {
         });
     }
 
-    /// Every leaf that is at the other end, in the order in which the first copy of each came.
+    /// Returns the received leaves, deduplicated, in order of first arrival.
     fn has(&self, kind: ReceiverKind) -> Vec<u64> {
         let got = match kind {
             ReceiverKind::File => lines(&self.copies),
@@ -155,7 +155,7 @@ impl SinkTestEnvironment {
         }
         let mut has = self.has(kind);
         if matches!(kind, ReceiverKind::Http | ReceiverKind::Otlp) {
-            // What was refused comes later.
+            // Rejected leaves are delivered later.
             has.sort_unstable();
         }
         assert!(has.into_iter().eq(0..count), "{kind:?}");
@@ -210,7 +210,7 @@ async fn an_hour_of_trouble_loses_nothing_and_holds_up_no_other_sink() {
                 site.gets(kind, LEAVES * (round + 1), Duration::from_secs(180))
                     .await;
             }
-            // Some have all and do not know it yet.
+            // Some sinks have delivered everything but not yet seen the acknowledgement.
             tokio::time::sleep(Duration::from_secs(180)).await;
         }
         for tasks in running {

@@ -1,4 +1,4 @@
-//! Receivers of each kind on a network in memory, good and bad.
+//! Fake receivers of each kind on an in-memory network, with fault injection.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,14 +28,14 @@ use crate::sink::otlp::OtlpReceiver;
 use crate::sink::remote::RecordReceiver;
 use crate::sink::syslog::SyslogReceiver;
 
-/// Who vouches for the receivers.
+/// The CA certificate of the receivers.
 const ROOTS: &str = "/siem.pem";
-/// Longer than a sink waits for an answer.
+/// Longer than a sink's response timeout.
 const SLOW: std::time::Duration = std::time::Duration::from_secs(45);
 /// Bytes after which a connection is cut: in the middle of a batch, after the handshake.
 const CUT_AFTER: usize = 9_000;
 
-/// Answers that mean nothing, and must not be taken for a yes.
+/// Invalid responses that must not be mistaken for an acknowledgement.
 const GARBAGE: [&str; 3] = [
     "220 mail.example.org ESMTP\r\n",
     "HTTP/1.1 400 Bad Request\r\nContent-Length: 4\r\n\r\nwhat",
@@ -58,7 +58,6 @@ impl ReceiverKind {
     }
 }
 
-/// What is known of one receiver.
 #[derive(Debug, Default)]
 struct ReceiverState {
     receiver_fault: Option<ReceiverFault>,
@@ -68,7 +67,7 @@ struct ReceiverState {
 }
 
 impl ReceiverState {
-    /// What it says to a call whatever that wants, if something is wrong.
+    /// Returns the invalid response to send, if a fault calls for one.
     fn nonsense(&mut self, kind: ReceiverKind) -> Option<&'static str> {
         self.calls += 1;
         let is_web = kind != ReceiverKind::Syslog;
@@ -123,7 +122,7 @@ impl TestReceivers {
         self.0.lock().unwrap()[&kind.port()].got.clone()
     }
 
-    /// How a server on this machine speaks with it.
+    /// Builds the client for this kind of receiver.
     pub(super) fn receiver(
         &self,
         machine: &MemoryHost,
@@ -212,7 +211,7 @@ impl TestReceivers {
     }
 }
 
-/// The body of a request; nothing if it does not come whole.
+/// Reads a request body, or returns `None` if it is incomplete.
 async fn request(stream: &mut BoxStream) -> Option<Vec<u8>> {
     let mut heard = Vec::new();
     loop {
@@ -237,7 +236,7 @@ async fn request(stream: &mut BoxStream) -> Option<Vec<u8>> {
     }
 }
 
-/// The leaves of JSON lines, or of messages of syslog with their lengths.
+/// Extracts leaf indexes from JSON lines or length-prefixed syslog messages.
 fn documents(heard: &[u8]) -> Vec<u64> {
     let mut leaves = Vec::new();
     let mut rest = std::str::from_utf8(heard).unwrap();
@@ -267,7 +266,7 @@ fn documents(heard: &[u8]) -> Vec<u64> {
     leaves
 }
 
-/// An authority whose root lies on the machine, and a server called `siem` that it vouches for.
+/// Creates a CA, writes its root to the host, and returns the TLS configuration of a server named `siem`.
 fn authority(machine: &MemoryHost) -> Arc<ServerConfig> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -290,7 +289,7 @@ fn authority(machine: &MemoryHost) -> Arc<ServerConfig> {
     Arc::new(config.unwrap())
 }
 
-/// The way to the receivers, which may be closed or cut.
+/// A network that can refuse or cut connections to the receivers.
 #[derive(Debug)]
 struct ReceiverNetwork {
     network: MemoryNetwork,
@@ -329,7 +328,7 @@ impl Network for ReceiverNetwork {
     }
 }
 
-/// A connection that is reset once so many bytes were sent.
+/// A connection that is reset after a given number of bytes.
 struct CutConnection {
     stream: BoxStream,
     left: usize,
