@@ -1,10 +1,8 @@
-//! A server, put together.
+//! The server's lifecycle.
 //!
-//! Always: what can fail is tried before anything is changed: directories, addresses, keys, then the log.
-//! Nothing runs that is not owned by the returned [`RunningServer`]; dropping it does not end it, its
-//! [`RunningServer::shutdown`] does, in order: callers, jobs, consensus.
-//!
-//! Not here: signals, arguments, logging (`main`, the `mintmark` command).
+//! Startup checks directories, addresses, keys and then the log before it changes anything. The returned
+//! [`RunningServer`] owns everything that runs. Dropping it does not stop the server; [`RunningServer::shutdown`] stops
+//! callers, jobs and consensus.
 
 mod assemble;
 pub(crate) mod create_cluster;
@@ -47,16 +45,15 @@ use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
 use crate::server_context::ServerContext;
 
-/// How long requests may still run when a server ends.
+/// Time allowed for running requests at shutdown.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(5);
-/// How long tasks may take to end after that.
+/// Time allowed for tasks to exit after that.
 const TASKS_GRACE: Duration = Duration::from_secs(5);
 
-/// A server that has not started.
+/// Entry point for starting a server.
 #[derive(Debug, Clone, Copy)]
 pub struct Server;
 
-/// A server that runs.
 #[derive(Debug)]
 pub struct RunningServer {
     api_address: String,
@@ -67,9 +64,9 @@ pub struct RunningServer {
     readiness: Readiness,
     context: Box<ServerContext>,
     drain: DrainTrigger,
-    /// Connections and streams; ended when the drain begins.
+    /// Connections and streams, cancelled when draining starts.
     serving: Tasks,
-    /// Jobs and consensus; ended last.
+    /// Jobs and consensus, stopped last.
     tasks: Tasks,
     kek_fault: mpsc::Receiver<KekError>,
     peers: PeerTls,
@@ -77,11 +74,11 @@ pub struct RunningServer {
 }
 
 impl Server {
-    /// Starts a server, which creates a cluster, joins one, or continues as a member. Returns when it listens. It
-    /// is ready when its `readiness` says so.
+    /// Starts a server, which creates a cluster, joins one, or continues as a member. Returns once it is listening,
+    /// which may be before it is ready.
     ///
     /// # Errors
-    /// Why it does not start; then nothing runs.
+    /// Returns the startup failure, in which case nothing is left running.
     pub async fn start(host: Host, config: Config) -> Result<RunningServer, StartError> {
         let tasks = Tasks::new();
         match start(host, config, tasks.clone()).await {
@@ -124,7 +121,7 @@ async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer
     }
 }
 
-/// How a new server joins a cluster; `None` if it creates one.
+/// Returns how a new server joins a cluster, or `None` if it creates one.
 async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>, StartError> {
     let is_missing = |join: &JoinConfig| match &join.token {
         JoinSecret::File(path) => !host.disk.exists(path).unwrap_or(true),
@@ -135,7 +132,7 @@ async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>,
         .as_ref()
         .is_some_and(|one| one.servers.is_some());
     match config.join.clone() {
-        // Its pod's token will do.
+        // Fall back to the pod's own token.
         Some(join) if runs_in_pod && is_missing(&join) => discover_join_config(host, config).await,
         Some(join) => Ok(Some(join)),
         None => discover_join_config(host, config).await,
@@ -143,25 +140,25 @@ async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>,
 }
 
 impl RunningServer {
-    /// Where agents reach it, `host:port`.
+    /// Returns the `host:port` at which agents reach this server.
     #[must_use]
     pub fn api_address(&self) -> &str {
         &self.api_address
     }
 
-    /// Where other servers reach it, `host:port`.
+    /// Returns the `host:port` at which other servers reach this one.
     #[must_use]
     pub fn peer_address(&self) -> &str {
         &self.peer_address
     }
 
-    /// Where probes and metrics are, `host:port`.
+    /// Returns the `host:port` of the probes and metrics.
     #[must_use]
     pub fn http_address(&self) -> Option<&str> {
         self.http_address.as_deref()
     }
 
-    /// Where other trust domains fetch the trust bundle, `host:port`.
+    /// Returns the `host:port` of the bundle endpoint.
     #[must_use]
     pub fn bundle_endpoint_address(&self) -> Option<&str> {
         self.bundle_endpoint_address.as_deref()
@@ -172,25 +169,25 @@ impl RunningServer {
         &self.admin_socket
     }
 
-    /// What it consists of, for what runs in the same process.
+    /// Returns the server's components, for use in the same process.
     #[must_use]
     pub fn context(&self) -> &ServerContext {
         &self.context
     }
 
-    /// Waits until it can issue: a quorum answers, authorities are active, its own SVID is there. A
-    /// sealed server is never ready.
+    /// Waits until the server can issue: it has a quorum, active authorities and its own SVID. A sealed server is never
+    /// ready.
     pub async fn wait_until_ready(&self) {
         self.readiness.wait_until_ready().await;
     }
 
-    /// What it is not ready for yet.
+    /// Returns the readiness conditions that are not met yet.
     #[must_use]
     pub fn unmet_conditions(&self) -> Vec<&'static str> {
         self.readiness.pending_conditions()
     }
 
-    /// Waits until it has to stop, and returns the reason.
+    /// Waits for a fatal failure.
     pub async fn wait_for_failure(&mut self) -> RunError {
         let fault = self.context.consensus.clone();
         let hashes = self.context.audit.hashes().clone();
@@ -210,11 +207,11 @@ impl RunningServer {
         }
     }
 
-    /// Shuts it down in order: accepts no more calls, lets running ones finish within `grace`, ends the jobs, and
-    /// leaves consensus with everything on disk.
+    /// Shuts down gracefully: stops accepting calls, lets running ones finish within `grace`, stops the jobs, and
+    /// flushes consensus to disk.
     pub async fn shutdown(self, grace: Duration) {
         self.drain.start(grace);
-        // Streams would outlive any grace; their agents go to another server.
+        // Streams would outlive any grace period. Their agents fail over.
         self.serving.cancellation_token().cancel();
         if !self.drain.wait_until_finished().await {
             tracing::warn!("some requests were cut off");
@@ -229,10 +226,10 @@ impl RunningServer {
     }
 }
 
-/// Runs a server until `drain` begins or it cannot go on. `on_started` learns where to look whether it is ready.
+/// Runs a server until `drain` starts or it fails. `on_started` receives the readiness handle.
 ///
 /// # Errors
-/// Why it did not start, or ended.
+/// Returns the startup or runtime failure.
 pub async fn run(
     host: Host,
     config: Config,

@@ -1,10 +1,8 @@
-//! The cluster as a whole: its servers, its format and its settings.
+//! Cluster-wide administration: admitting and removing servers, reconciling the Raft membership, and changing the
+//! format and settings.
 //!
-//! Responsible for: tokens that admit servers, admission itself, removing servers, keeping the Raft
-//! membership in line with the replicated state, and what operators change for all servers at once. Always: a server joins with a token that
-//! admits one key, and learns whom to trust from a statement signed by the trust-domain key, which
-//! its operator has pinned; the state decides who is a server, and Raft's membership follows. Not
-//! here: replication (`mintmark_consensus`), keys at rest (`mintmark_vault`).
+//! A server joins with a token that admits one key, and bootstraps trust from a statement signed by the trust-domain
+//! key that its operator pinned. The replicated state defines the set of servers, and the Raft membership follows it.
 
 pub mod admission;
 pub mod commit_probe;

@@ -1,17 +1,15 @@
 //! The server's stable error codes, MM-1001 to MM-1999.
 //!
-//! Always: a code is never reused, and each stands in `docs/errors.md` (a test compares both).
-//!
-//! Not here: the texts of errors, which the errors themselves carry.
+//! Codes are never reused. A test checks that each is documented in `docs/errors.md`.
 
 use mintmark_runtime::codes;
 
 pub use mintmark_runtime::code::Code;
 
 codes! {
-    /// The configuration is not usable.
+    /// The configuration is invalid.
     CONFIG_INVALID = 1001;
-    /// A directory cannot be made or written.
+    /// A directory cannot be created or written.
     DIRECTORY = 1002;
     /// Another server uses the data directory.
     DATA_DIR_LOCKED = 1003;
@@ -25,11 +23,11 @@ codes! {
     VAULT_UNUSABLE = 1007;
     /// The replicated store cannot be opened.
     STORE = 1008;
-    /// The cluster could not be made.
+    /// The cluster could not be created.
     INIT_FAILED = 1009;
     /// The cluster could not be joined.
     JOIN_FAILED = 1010;
-    /// A part of the server ended that must not.
+    /// A critical task failed.
     TASK_FAILED = 1011;
     /// The replicated state differs from another member's.
     DIVERGED = 1012;
@@ -39,7 +37,7 @@ codes! {
     REMOVED = 1014;
     /// The caller has no identity, and the method needs one.
     UNAUTHENTICATED = 1101;
-    /// The caller may not do this.
+    /// The caller is not authorized.
     DENIED = 1102;
     /// The agent is banned.
     AGENT_BANNED = 1103;
@@ -49,21 +47,21 @@ codes! {
     AGENT_NOT_ATTESTED = 1105;
     /// A newer SVID of this agent is in use.
     AGENT_NOT_ACTIVE = 1106;
-    /// The caller asks too often.
+    /// The caller exceeded a rate limit.
     RATE_LIMITED = 1107;
     /// The agent renews by attesting again.
     AGENT_MUST_REATTEST = 1108;
     /// A field of the request is missing or malformed.
     INVALID_ARGUMENT = 1201;
-    /// The request is larger than it may be.
+    /// The request is too large.
     TOO_LARGE = 1202;
-    /// What was asked for does not exist.
+    /// The resource does not exist.
     NOT_FOUND = 1203;
-    /// It exists already.
+    /// The resource already exists.
     ALREADY_EXISTS = 1204;
     /// The method is not offered.
     NOT_OFFERED = 1205;
-    /// It changed meanwhile.
+    /// The resource was modified concurrently.
     CONFLICT = 1206;
     /// The certificate signing request is not acceptable.
     CSR_REFUSED = 1207;
@@ -73,7 +71,7 @@ codes! {
     TOKEN_UNKNOWN = 1209;
     /// The nonce is unknown, used or expired.
     NONCE_REFUSED = 1210;
-    /// The agent cannot resume: its proof, its key, or its long silence.
+    /// The agent cannot resume: its proof or key is invalid, or it was offline too long.
     RESUME_REFUSED = 1211;
     /// The entry is not under this agent.
     NOT_AUTHORIZED = 1212;
@@ -85,25 +83,25 @@ codes! {
     AUTHORITY_NOT_TAINTED = 1215;
     /// An authority cannot be revoked while it is the active one.
     AUTHORITY_IN_USE = 1216;
-    /// Another replacement of authorities is under way.
+    /// Another authority replacement is in progress.
     REPLACEMENT_RUNS = 1217;
-    /// No replacement of authorities is under way.
+    /// No authority replacement is in progress.
     NO_REPLACEMENT = 1218;
-    /// The upgrade of the cluster is not finished, and the request needs what it brings.
+    /// The request needs a newer format, but the cluster's upgrade is not finished.
     FORMAT = 1219;
-    /// What a node shows of itself is not accepted.
+    /// The node's attestation evidence was rejected.
     EVIDENCE_REFUSED = 1220;
     /// There is no leader.
     NO_LEADER = 1301;
-    /// No answer in time; the outcome is unknown.
+    /// The request timed out, and its outcome is unknown.
     OUTCOME_UNKNOWN = 1302;
     /// The server is sealed.
     SEALED = 1303;
-    /// The server has lost touch with the quorum, so it does not sign.
+    /// The server has lost contact with the quorum, so it does not sign.
     STALE = 1304;
     /// No authority is active.
     NO_AUTHORITY = 1305;
-    /// The subject was denied, or the authority tainted, while the request was under way.
+    /// The subject was denied, or the authority tainted, while the request was in progress.
     DENIED_MEANWHILE = 1306;
     /// The request took too long between acceptance and signature.
     TOO_LATE = 1307;
@@ -117,25 +115,25 @@ codes! {
     OVERLOADED = 1311;
     /// The server is not ready yet.
     NOT_READY = 1312;
-    /// The request breaks a rule of the replicated state.
+    /// The request violates a rule of the replicated state.
     REFUSED = 1313;
     /// This server's clock is too far from the voters'.
     CLOCK_SKEW = 1314;
     /// The cluster's time is ahead of the clocks.
     CLUSTER_TIME_AHEAD = 1315;
-    /// Too few servers answer for a change that must not be made later.
+    /// There is no quorum for a change that must not be applied later.
     NO_QUORUM = 1320;
-    /// Too few of the servers that would stay answer.
+    /// Too few of the remaining servers are reachable.
     QUORUM_AT_RISK = 1321;
     /// Nothing is issued until an operator confirms a restore.
     HELD = 1325;
-    /// No backup can be made.
+    /// The backup failed.
     BACKUP = 1326;
-    /// Whoever has to confirm what a node shows of itself cannot be asked.
+    /// The verifier of the node's attestation evidence is unavailable.
     EVIDENCE_UNCONFIRMED = 1327;
     /// Too few witnesses have cosigned the audit log for too long.
     UNWITNESSED = 1330;
-    /// No role of the caller reaches so far.
+    /// None of the caller's roles permits the action.
     OUT_OF_ROLE = 1340;
     /// The operator is suspended.
     SUSPENDED = 1341;
@@ -143,49 +141,49 @@ codes! {
     SIGNED_OUT = 1342;
     /// No role can be granted yet.
     NOT_GOVERNED = 1343;
-    /// Nobody would be left who could give roles.
+    /// The change would leave no admin who can grant roles.
     LAST_ADMIN = 1344;
-    /// The method answers on a server's private socket only.
+    /// The method is available only on a server's admin socket.
     LOCAL_ONLY = 1350;
-    /// The identity provider's word about an operator is not accepted.
+    /// The identity provider's assertion about an operator was rejected.
     SIGN_IN_REFUSED = 1351;
-    /// The identity provider cannot be asked.
+    /// The identity provider is unavailable.
     PROVIDER_SILENT = 1352;
     /// The cluster has no identity provider.
     NO_PROVIDER = 1353;
-    /// The API key is not good.
+    /// The API key is invalid.
     KEY_REFUSED = 1354;
-    /// The caller's SVID is not of an authority that this cluster obeys.
+    /// The caller's SVID is not from an authority that this cluster trusts.
     FOREIGN_AUTHORITY = 1355;
-    /// The entry was changed since the revision that the caller changes.
+    /// The entry was modified after the revision that the caller based its change on.
     ENTRY_CHANGED = 1360;
     /// A node joined with the name of another one.
     NAMESAKE = 1361;
-    /// Somebody else has to approve this first.
+    /// The action requires another person's approval.
     APPROVAL_NEEDED = 1370;
-    /// Approving needs a sign-in of the last minutes.
+    /// Approving requires a sign-in within the last few minutes.
     SIGN_IN_TOO_OLD = 1371;
-    /// A request for a critical action ended without it.
+    /// A request for a critical action ended without being executed.
     REQUEST_ENDED = 1372;
-    /// Only authenticators approve here.
+    /// Approvals require an authenticator.
     AUTHENTICATOR_NEEDED = 1373;
-    /// The site's policy refuses the action.
+    /// The site's policy denies the action.
     POLICY_DENIED = 1374;
     /// The site's policy has an error.
     POLICY_FAILED = 1375;
-    /// Somebody else's token is not accepted.
+    /// A third-party token was rejected.
     TOKEN_REFUSED = 1380;
-    /// Somebody else's token was exchanged already.
+    /// A third-party token has already been exchanged.
     TOKEN_SPENT = 1381;
-    /// An entry for an issuer's tokens does not say whose.
+    /// An entry for an issuer's tokens is not bound to an owner.
     UNBOUND_ENTRY = 1382;
-    /// An issuer of tokens does not tell its keys.
+    /// A token issuer's keys cannot be fetched.
     ISSUER_SILENT = 1383;
-    /// The bundle of another trust domain cannot be fetched, or not be taken.
+    /// The bundle of another trust domain could not be fetched or was rejected.
     BUNDLE_NOT_REFRESHED = 1390;
     /// The server has no bundle endpoint.
     NO_BUNDLE_ENDPOINT = 1391;
-    /// A defect of the server.
+    /// A bug in the server.
     INTERNAL = 1399;
     /// The position is outside the audit log.
     AUDIT_RANGE = 1401;

@@ -1,9 +1,7 @@
-//! The server's configuration as it is written: TOML or YAML, unknown keys refused.
+//! The schema of the server's configuration file, in TOML or YAML. Unknown keys are errors.
 //!
-//! Always: nothing here is trusted or completed; [`RawConfig::check`] (in `checked`) turns it into a
-//! [`Config`] or into the list of everything that is wrong with it.
-//!
-//! Not here: the meaning of a value.
+//! Values are unvalidated and have no defaults applied until [`RawConfig::check`] turns them into a [`Config`] or a
+//! list of all errors.
 
 pub mod audience;
 pub mod checked;
@@ -32,21 +30,21 @@ pub use self::checked::{BackupConfig, Config, JoinConfig, ListenConfig};
 pub use self::faults::ConfigErrors;
 pub use self::sinks::{RawAudit, RawSinkFile};
 
-/// Why a configuration file cannot be used.
+/// A failure to load the configuration.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// It cannot be read, or has an unknown key.
+    /// The file is unreadable or has an unknown key.
     #[error(transparent)]
     File(#[from] mintmark_runtime::config::ConfigError),
-    /// Its values cannot be used.
+    /// The file contains invalid values.
     #[error(transparent)]
     Values(#[from] ConfigErrors),
 }
 
-/// Reads and checks a configuration file.
+/// Reads and validates a configuration file.
 ///
 /// # Errors
-/// [`LoadError`], with every fault that there is.
+/// Returns a [`LoadError`] that lists all validation errors.
 // The parsers are generic and large. With `inline` they are compiled in the CLI, which is not optimised and so builds faster.
 #[inline]
 pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
@@ -64,47 +62,47 @@ pub fn parse(content: &[u8], path: &Path, environment: EnvLookup<'_>) -> Result<
     Ok(raw.check(environment)?)
 }
 
-/// The file, field by field.
+/// The configuration file as written.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawConfig {
     /// Name of the trust domain, such as `example.org`.
     pub trust_domain: String,
-    /// Where replicated state lives.
+    /// Directory for the replicated state.
     pub data_dir: PathBuf,
-    /// Where the server's own keys live; default: `keys` beside `data_dir`.
+    /// Directory for the server's own keys; default: `keys` beside `data_dir`.
     pub keys_dir: Option<PathBuf>,
-    /// Where detection rules of the site are, beside ours.
+    /// Directory of custom detection rules, used in addition to the built-in ones.
     pub detections_dir: Option<PathBuf>,
-    /// What operators call this server; default: `server`.
+    /// The server's display name; default: `server`.
     pub name: Option<String>,
     pub listen: RawListen,
     pub limits: RawLimits,
-    /// Where services outside read how to verify tokens.
+    /// OpenID discovery for external token verifiers.
     pub openid: RawOpenId,
-    /// Where the key-encryption key comes from; default: a file in `keys_dir`.
+    /// Source of the key-encryption key; default: a file in `keys_dir`.
     pub kek: RawKek,
-    /// Lifetimes that a new cluster begins with.
+    /// Initial TTLs of a new cluster.
     pub ttl: RawTtl,
-    /// Other settings that a new cluster begins with.
+    /// Other initial settings of a new cluster.
     pub settings: RawSettings,
-    /// How to join a cluster instead of making one.
+    /// Join an existing cluster instead of creating one.
     pub join: Option<RawJoin>,
     /// Where the trust bundle is published.
     pub bundle: RawPublication,
-    /// Where the audit log is copied to.
+    /// Audit log sinks.
     pub audit: RawAudit,
-    /// The authority above the cluster's own.
+    /// The upstream authority.
     pub upstream: Option<RawUpstream>,
-    /// Backups that the server makes by itself.
+    /// Automatic backups.
     pub backup: Option<RawBackup>,
-    /// How nodes attest, besides join tokens.
+    /// Node attestation methods other than join tokens.
     pub attestation: RawAttestation,
-    /// How people sign in.
+    /// Operator sign-in.
     pub sign_in: RawSignIn,
-    /// Other trust domains that workloads here and there can trust.
+    /// Federation with other trust domains.
     pub federation: RawFederation,
-    /// What the servers do in a Kubernetes cluster.
+    /// Kubernetes integration.
     pub kubernetes: Option<RawKubernetes>,
     pub raft: RawRaft,
     pub log: RawLog,
@@ -122,13 +120,13 @@ pub struct RawListen {
     pub peer: Option<String>,
     /// How other servers reach it; default: `peer`.
     pub advertise_peer: Option<String>,
-    /// Private Unix socket; default: `private/admin.sock` in `data_dir`.
+    /// Admin socket; default: `private/admin.sock` in `data_dir`.
     pub admin_socket: Option<PathBuf>,
     /// Probes, metrics and the status page, `host:port`; default: off.
     pub http: Option<String>,
-    /// Who sees the status page: `off`, `loopback` or `everyone`; default `loopback`.
+    /// Who may view the status page: `off`, `loopback` or `everyone`; default `loopback`.
     pub status_page: Option<String>,
-    /// How much of the audit log `http` shows to everybody: `off`, `hashes` or `everything`; default `hashes`.
+    /// How much of the audit log `http` serves publicly: `off`, `hashes` or `everything`; default `hashes`.
     pub audit_tiles: Option<String>,
 }
 
@@ -170,7 +168,7 @@ pub struct RawSettings {
     pub pq: Option<String>,
     /// `iss` of JWT-SVIDs; default: none.
     pub jwt_issuer: Option<String>,
-    /// Marks authorities as made for development.
+    /// Marks authorities as intended for development.
     pub development: bool,
 }
 
@@ -191,9 +189,9 @@ pub struct RawJoin {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSignIn {
-    /// What the identity provider is asked for; default: what it offers of that which is needed.
+    /// Scopes requested from the identity provider; default: the needed ones that it supports.
     pub scopes: Option<Vec<String>>,
-    /// Where browsers come back to on people's machines; default: any port that is free.
+    /// Local port for the browser redirect; default: any free port.
     pub callback_port: Option<u16>,
 }
 
@@ -217,7 +215,7 @@ pub struct RawRaft {
 pub struct RawUpstream {
     /// Files of the authority.
     pub disk: Option<RawDiskUpstream>,
-    /// The cluster had one, and has none from now on.
+    /// Disables a previously configured upstream authority.
     pub none: bool,
 }
 
@@ -225,7 +223,7 @@ pub struct RawUpstream {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawDiskUpstream {
-    /// PEM: its certificate, then those above it, the root last.
+    /// PEM: its certificate, then its chain, with the root last.
     pub certificate: PathBuf,
     /// PEM: its private key.
     pub key: PathBuf,
@@ -235,13 +233,13 @@ pub struct RawDiskUpstream {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawBackup {
-    /// Where the files go.
+    /// Directory for the backup files.
     pub dir: PathBuf,
-    /// Time between two of them; default 1h.
+    /// Interval between backups; default 1h.
     pub every: Option<String>,
-    /// How many stay; default 48.
+    /// Number of backups to keep; default 48.
     pub keep: Option<usize>,
-    /// Whom they are encrypted for: public keys of age.
+    /// The age public keys to encrypt for.
     pub recipients: Vec<String>,
 }
 

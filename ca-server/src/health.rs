@@ -1,8 +1,6 @@
-//! What this server tells the others of itself, so that `mintmark doctor` sees it from any machine.
+//! This server's health report, shared with its peers so that `mintmark doctor` can see it from any server.
 //!
-//! Always: it is told every two seconds and decides nothing.
-//!
-//! Not here: how others hear of it (`mintmark_consensus::member_health`), and what to do about it (`mintmark doctor`).
+//! It is updated every two seconds, and no decision depends on it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,16 +15,15 @@ use crate::limit_monitor::LimitMonitor;
 use crate::request::RequestGuard;
 use crate::server_context::ServerContext;
 
-/// How often it is told.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often the growth of the audit log is measured.
 const GROWTH_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// A sink that does not take the audit log, among the troubles.
+/// The problem ID of a failing audit sink.
 const AUDIT_SINK: &str = "audit-sink";
 
-/// Tells it until the server ends; `data_dir` is where the server writes.
+/// Updates the health report until shutdown, including the free space in `data_dir`.
 pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
     let mut schedule = PeriodicSchedule::new(
         REPORT_INTERVAL,
@@ -110,7 +107,7 @@ pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
     }
 }
 
-/// A duration as the wire formats have it.
+/// Converts a duration to microseconds for the wire.
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
@@ -133,7 +130,6 @@ fn present(context: &ServerContext) -> Health {
     }
 }
 
-/// The word for it in messages.
 #[must_use]
 pub const fn clock_state_name(clock: ClockState) -> &'static str {
     match clock {
@@ -143,7 +139,7 @@ pub const fn clock_state_name(clock: ClockState) -> &'static str {
     }
 }
 
-/// How far it is ahead; 0 while that is not known.
+/// Returns how far the clock is ahead, or 0 if unknown.
 #[must_use]
 pub const fn clock_offset_ms(clock: ClockState) -> i64 {
     match clock {

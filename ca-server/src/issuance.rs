@@ -1,10 +1,8 @@
 //! Issues SVIDs in three steps: prepare, commit, sign.
 //!
-//! Always: each step takes what only the step before can make. A [`policy::Permit`](crate::policy::Permit)
-//! and a `VerifiedCsr` give a prepared SVID, the log gives a [`batch::Committed`] of it, and only that
-//! can be signed; skipping a step does not compile.
-//!
-//! Not here: who may ask (`policy`), what is true of the subject (`state::issuance`), the wire (`api`).
+//! Each step consumes a type that only the previous step can produce. A [`policy::Permit`](crate::policy::Permit) and a
+//! `VerifiedCsr` yield a prepared SVID, the log turns it into a [`batch::Committed`], and only that can be signed.
+//! Skipping a step does not compile.
 
 pub mod admission;
 pub mod batch;
@@ -47,38 +45,37 @@ use self::subject::{POD_SVID_TTL_MIN, ResolvedSubject, SvidForm, SvidSubject};
 use crate::policy::Permit;
 use crate::state::{ISSUANCE_CLOCK_SKEW_MAX, ScheduledPod, State, authority_kind_name};
 
-/// Why an SVID was not issued.
+/// A failure to issue an SVID.
 #[derive(Debug, Error)]
 pub enum IssueError {
-    /// The entry does not exist.
     #[error("entry {0} does not exist")]
     NoEntry(EntryId),
-    /// No entry is for a pod.
+    /// No entry matches the pod.
     #[error("no entry gives this pod an identity")]
     NoPodEntry,
-    /// Kubernetes takes no certificate that lives for so short a time.
+    /// The entry's TTL is below the minimum that Kubernetes accepts.
     #[error(
         "the certificates of entry {id} live for {}, and Kubernetes accepts none below {}; give the entry a longer \
          `x509_svid_ttl`, or let the pod use the Workload API", DurationText(*.ttl), DurationText(POD_SVID_TTL_MIN)
     )]
     PodTtlTooShort {
         id: EntryId,
-        /// What the entry gives.
+        /// The entry's TTL.
         ttl: Duration,
     },
-    /// The entry gives enough time for Kubernetes, but the authority does not.
+    /// The entry's TTL is long enough for Kubernetes, but the authority's validity is not.
     #[error(
         "the authority that signs is valid from {not_before} until {not_after}, which leaves too little time: Kubernetes \
          accepts no certificate that lives for less than {}. The pod waits for the next authority",
         DurationText(POD_SVID_TTL_MIN)
     )]
     PodAuthorityEndsSoon {
-        /// Of the authority.
+        /// Start of the authority's validity.
         not_before: Timestamp,
-        /// Of the authority.
+        /// Expiry of the authority.
         not_after: Timestamp,
     },
-    /// What a token was exchanged for is gone.
+    /// The entry for an exchanged token was deleted or changed.
     #[error("the entry for this token was deleted or changed a moment ago: get a new token")]
     TokenExchangeEntryGone,
     /// The caller has seen a newer revision than this server.
@@ -87,39 +84,36 @@ pub enum IssueError {
     /// The cluster does not exist yet.
     #[error("the cluster is not initialised")]
     NotReady,
-    /// The last command's time is ahead of this server's clock, so `apply()` would deny what begins now.
+    /// The last command's time is ahead of this server's clock, so `apply()` would reject the intent.
     #[error(
         "the cluster's time is {:.3} s ahead of this server's clock; nothing is issued until the clock \
          has caught up", .0.as_secs_f64()
     )]
     ClusterTimeAhead(Duration),
-    /// This server's clock is wrong, whatever the cluster's time is.
+    /// This server's clock is skewed, regardless of the cluster's time.
     #[error("this server's clock is {0}, so it issues nothing")]
     ClockSkew(ClockOffset),
-    /// No authority of this kind may sign: the active one is tainted or expired, and the next one is on its way.
+    /// The active authority of this kind is tainted or expired, and the next one is not active yet.
     #[error("no authority of kind {0} may sign now")]
     NoAuthority(&'static str),
-    /// The authority's key cannot be used.
     #[error("the authority's key cannot be used")]
     Keyring(#[from] KeyringError),
     /// The active authority's certificate does not parse.
     #[error("the active authority's certificate is not usable")]
     Authority(#[source] CaCertificateError),
-    /// The certificate profile does not allow it.
     #[error("the certificate profile does not allow it")]
     Profile(#[source] ProfileError),
-    /// The claims make no token.
+    /// The JWT claims are invalid.
     #[error("the claims make no token")]
     Claims(#[source] JwtIssueError),
-    /// The log did not accept it.
     #[error("the intent was not committed")]
     Commit(#[from] CommitError),
-    /// It was accepted, and not signed.
+    /// The intent was committed, but the SVID was not signed.
     #[error("the SVID was not signed")]
     Release(#[from] ReleaseError),
 }
 
-/// One certificate that is asked for.
+/// A request for one X.509-SVID.
 #[derive(Debug)]
 pub struct X509Request {
     pub subject: SvidSubject,
@@ -127,11 +121,10 @@ pub struct X509Request {
     pub csr: VerifiedCsr,
 }
 
-/// One token that is asked for.
+/// A request for one JWT-SVID.
 #[derive(Debug)]
 pub struct JwtRequest {
     pub subject: SvidSubject,
-    /// For which verifiers.
     pub audience: Audience,
 }
 
@@ -146,11 +139,10 @@ pub struct SvidIssuer {
     authorities: Mutex<BTreeMap<String, Arc<CaCertificate>>>,
 }
 
-/// Parsed certificates that are kept: the active authority, and the one before it.
+/// Size of the cache of parsed certificates, enough for the active and previous authorities.
 const AUTHORITIES_MAX: usize = 4;
 
 impl SvidIssuer {
-    /// An issuer over this server's log and keys.
     #[must_use]
     pub fn new(
         host: Host,
@@ -175,7 +167,7 @@ impl SvidIssuer {
         consensus.read(|state| state.entry_count_of_agent(agent, now))
     }
 
-    /// Issues X.509-SVIDs, one outcome for each ask, in order. `slot` is released when they are proposed.
+    /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released when they are proposed.
     pub async fn issue_x509(
         &self,
         permit: Permit,
@@ -191,7 +183,7 @@ impl SvidIssuer {
             .await
     }
 
-    /// Issues JWT-SVIDs, one outcome for each ask, in order.
+    /// Issues JWT-SVIDs, returning one result per request, in order.
     pub async fn issue_jwt(
         &self,
         permit: Permit,
@@ -210,7 +202,7 @@ impl SvidIssuer {
     /// Issues one X.509-SVID.
     ///
     /// # Errors
-    /// When it is refused.
+    /// See [`IssueError`].
     pub async fn issue_one_x509(
         &self,
         permit: Permit,
@@ -221,10 +213,10 @@ impl SvidIssuer {
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
 
-    /// Issues what one exchange of a token gives: all of it, or an error.
+    /// Issues all SVIDs of one token exchange.
     ///
     /// # Errors
-    /// When anything of it is refused.
+    /// Fails as a whole if any of them is rejected.
     pub async fn issue_for_token_exchange(
         &self,
         permit: Permit,
@@ -250,7 +242,7 @@ impl SvidIssuer {
     /// Issues this server's own API identity.
     ///
     /// # Errors
-    /// As for any SVID.
+    /// See [`IssueError`].
     pub async fn issue_server_svid(&self, csr: VerifiedCsr) -> Result<SignedX509, IssueError> {
         let ask = X509Request {
             subject: SvidSubject::Server {
@@ -267,10 +259,10 @@ impl SvidIssuer {
             .unwrap_or(Err(IssueError::NotReady))
     }
 
-    /// Issues an SVID to a pod, which this server has looked up in Kubernetes.
+    /// Issues an SVID to a pod that this server has looked up in Kubernetes.
     ///
     /// # Errors
-    /// When no entry is for the pod, and as for any SVID.
+    /// Fails if no entry matches the pod, or for any other [`IssueError`].
     pub async fn issue_pod_svid(
         &self,
         pod: ScheduledPod,
@@ -337,7 +329,7 @@ impl SvidIssuer {
             monotonic_now: self.consensus.now(),
             wall_clock_now: self.host.clock.now(),
         };
-        // Looked up after the commit: what was denied in the meantime must not be signed.
+        // Check again after the commit: a subject denied in the meantime must not get a signature.
         let (bundles, checked) = self.consensus.read(|state| {
             let checked: Vec<_> = outcomes
                 .into_values()
@@ -381,7 +373,7 @@ impl SvidIssuer {
             .then(|| draw_uuid(self.host.entropy.as_ref()));
         let validity = resolved.validity.capped_at(active.not_after);
         let (subject, actor) = resolved.token_subject_and_actor();
-        // A token has no backdate: `iat` is when it is made.
+        // Tokens are not backdated: `iat` is the time of issuance.
         let claims = JwtClaims {
             spiffe_id: subject,
             actor,
@@ -394,7 +386,7 @@ impl SvidIssuer {
         PreparedJwt::build(&resolved, claims, active.issuing_authority)
     }
 
-    /// Looks up subject and active authority at one moment.
+    /// Reads the subject and the active authority from the same state.
     fn resolve(
         &self,
         subject: &SvidSubject,
@@ -403,7 +395,7 @@ impl SvidIssuer {
     ) -> Result<(ResolvedSubject, ActiveAuthority), IssueError> {
         let now = self.host.clock.now();
         let node_id = self.keyring.node_id();
-        // Before the cluster's time, which seems to be ahead of a clock that is behind.
+        // Check this first: to a clock that is behind, the cluster's time would appear to be ahead.
         if let Some(skew) = self.consensus.check_clock().skew() {
             return Err(IssueError::ClockSkew(skew));
         }
@@ -437,7 +429,7 @@ impl SvidIssuer {
     }
 }
 
-/// The active authority as it stands in the state.
+/// The active authority as stored in the state.
 struct StoredAuthority {
     id: String,
     certificate: Vec<u8>,
@@ -447,7 +439,7 @@ struct StoredAuthority {
     record: SealedRecord,
 }
 
-/// The active authority, able to sign.
+/// The active authority with its unsealed key.
 struct ActiveAuthority {
     issuing_authority: IssuingAuthority,
     certificate: Vec<u8>,
@@ -464,7 +456,7 @@ impl StoredAuthority {
     ) -> Result<Self, IssueError> {
         let authority = state
             .active_authority(kind)
-            // What a tainted one was to sign would be denied, with a leaf for each.
+            // An intent for a tainted authority would be rejected, adding an audit event each time.
             .filter(|authority| state.is_signing_authority(&authority.id, now))
             .ok_or(IssueError::NoAuthority(authority_kind_name(kind)))?;
         let issuer = &state.settings().ok_or(IssueError::NotReady)?.jwt_issuer;
@@ -493,7 +485,7 @@ impl StoredAuthority {
     }
 }
 
-/// What goes along with an SVID so that it leads to the root: nothing where the authority is in the bundle itself.
+/// Returns the intermediates to send with an SVID. Empty if the authority is itself in the bundle.
 fn between(authority: &Authority) -> Vec<Vec<u8>> {
     let Some((_root, above)) = authority.upstream_chain.split_last() else {
         return Vec::new();
@@ -502,8 +494,8 @@ fn between(authority: &Authority) -> Vec<Vec<u8>> {
     own.chain(above).cloned().collect()
 }
 
-/// Command time never falls. If a clock was wrong once, it is ahead of the right ones, and what they issue
-/// would be denied, with a leaf for each; so it is not proposed.
+/// Fails early if the cluster's time is ahead. Command time never decreases, so one wrong clock leaves it ahead of
+/// correct ones, and each intent would be rejected with an audit event.
 fn check_cluster_time(time: Timestamp, now: Timestamp) -> Result<(), IssueError> {
     let ahead = time.since(now);
     if ahead > ISSUANCE_CLOCK_SKEW_MAX {
@@ -521,13 +513,13 @@ fn own_bundles(state: &State) -> BundleSet {
     bundles
 }
 
-/// An agent stands in the intent itself; everybody else must be named by the command.
+/// Returns the actor to record in the command. An agent is already named in the intent.
 fn command_actor(permit: &Permit) -> Option<Actor> {
     let actor = permit.actor();
     (actor.kind() != actor::Kind::Agent).then(|| actor.clone())
 }
 
-/// Whether a second try may help: the entry changed, or another authority signs now.
+/// Returns true if a retry may succeed, because the entry or the active authority changed.
 fn is_stale(error: &CommitError) -> bool {
     let CommitError::Refused { kind: refusal, .. } = error else {
         return false;
@@ -538,7 +530,7 @@ fn is_stale(error: &CommitError) -> bool {
     )
 }
 
-/// Lets other tasks run between pieces of a long calculation.
+/// Yields periodically, so that a large batch does not block other tasks.
 async fn yield_between_svids(index: usize) {
     /// About a millisecond of cryptography.
     const PIECE: usize = 16;

@@ -1,9 +1,7 @@
-//! The server's metrics; every name is in this module.
+//! All of the server's metrics and their names.
 //!
-//! Always: names carry the unit, counters end in `_total` when they are written out, and no label holds a
-//! SPIFFE ID or anything else that a caller chooses.
-//!
-//! Not here: how they are served (`mintmark_runtime::http`).
+//! Names include the unit, and counters are exported with a `_total` suffix. No label contains a SPIFFE ID or any other
+//! value that a caller chooses.
 
 mod links;
 
@@ -46,7 +44,7 @@ struct AttestationLabels {
     result: &'static str,
 }
 
-/// What was refused.
+/// The action that was denied.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RefusalLabels {
     action: &'static str,
@@ -58,20 +56,20 @@ struct LimitLabels {
     limit: &'static str,
 }
 
-/// An authority's end; `authority` is its kind, `state` the field's word.
+/// Labels of an authority's expiry: its kind and its state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ExpiryLabels {
     authority: &'static str,
     state: &'static str,
 }
 
-/// When an authority of this kind is replaced.
+/// The kind of authority that is due for rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RotationLabels {
     authority: &'static str,
 }
 
-/// Somebody has to be told of an incident until then.
+/// An incident and one of its notification duties.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct DutyLabels {
     incident: u64,
@@ -100,11 +98,11 @@ impl FanoutMetrics {
     }
 }
 
-/// All of them; a clone counts into the same numbers.
+/// The server's metrics. Clones share the same values.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     registry: Registry,
-    /// What became of requests for SVIDs.
+    /// Outcomes of SVID requests.
     pub svids: SvidMetrics,
     signing_requests: Family<SigningLabels, Counter>,
     issued_svids: Family<SigningLabels, Counter>,
@@ -151,19 +149,17 @@ pub struct Metrics {
     data_size: Gauge<u64, AtomicU64>,
     sealed: Gauge,
     last_leader: Arc<AtomicU64>,
-    /// Of the audit sinks, each.
+    /// Per audit sink.
     pub audit_sinks: SinkMetrics,
-    /// Of the rules that look at the audit log.
+    /// For the audit log's detection rules.
     pub detection: DetectionMetrics,
-    /// Of the places where the trust bundle is published, each.
+    /// Per trust bundle publisher.
     pub publication: PublicationMetrics,
-    /// Of the TCP API.
     pub api_listener: ListenerMetrics,
-    /// Of the private socket.
     pub admin_listener: ListenerMetrics,
 }
 
-/// Numbers of all publishers.
+/// Metrics of the trust bundle publishers.
 #[derive(Debug, Clone, Default)]
 pub struct PublicationMetrics {
     published: Family<PublisherLabel, Gauge>,
@@ -176,7 +172,6 @@ struct PublisherLabel {
 }
 
 impl PublicationMetrics {
-    /// Adds them to a registry.
     fn register(&self, registry: &mut prometheus_client::registry::Registry) {
         let help = "When this server last published the trust bundle, Unix seconds";
         let name = "bundle_published_timestamp_seconds";
@@ -185,7 +180,7 @@ impl PublicationMetrics {
         registry.register("bundle_publish_failures", help, self.failures.clone());
     }
 
-    /// Notes that this publisher has the bundle.
+    /// Records a successful publication.
     pub fn record_success(&self, publisher: &'static str, now: Timestamp) {
         let published = self
             .published
@@ -200,28 +195,27 @@ impl PublicationMetrics {
     }
 }
 
-/// What the gauges show; read in one go.
+/// A consistent set of gauge values.
 #[derive(Debug, Clone, Default)]
 pub struct GaugeReadings {
     pub entries: usize,
     pub attested_agents: usize,
-    /// Those that keep a stream to a server, or should.
+    /// Agents that are expected to hold a push stream.
     pub streaming_agents: usize,
     /// Open push streams on this server.
     pub push_streams: usize,
-    /// End of each authority in the bundle, in Unix seconds: kind, state, end.
+    /// Kind, state and expiry (Unix seconds) of each authority in the bundle.
     pub authority_expiries: Vec<(&'static str, &'static str, i64)>,
-    /// When each authority that signs is replaced at the latest, in Unix seconds: kind, time.
+    /// Kind and latest rotation time (Unix seconds) of each active authority.
     pub rotation_deadlines: Vec<(&'static str, i64)>,
     /// Sequence number of the bundle.
     pub bundle_sequence: u64,
     /// Bundles of other trust domains.
     pub federated_bundles: usize,
-    /// Trust domains whose bundle could not be fetched the last time.
+    /// Trust domains whose last bundle fetch failed.
     pub federated_bundles_failing: usize,
-    /// Whether this server leads.
     pub is_leader: bool,
-    /// Who leads, 0 if unknown.
+    /// The leader's node ID, or 0 if unknown.
     pub leader_id: u64,
     pub term: u64,
     /// Last applied log entry.
@@ -231,9 +225,9 @@ pub struct GaugeReadings {
     pub links: LinkStatistics,
     /// Leaves of the audit log.
     pub audit_leaves: u64,
-    /// Bytes that they take on the disk.
+    /// Size of the audit log on disk.
     pub audit_bytes: u64,
-    /// When they are expected to fill it, in Unix seconds; 0: no forecast.
+    /// When the audit log is expected to fill the disk, in Unix seconds, or 0 without a forecast.
     pub audit_disk_full_at: i64,
     /// When the last checkpoint was signed, in Unix seconds.
     pub checkpoint_signed_at: i64,
@@ -241,23 +235,21 @@ pub struct GaugeReadings {
     pub backed_up_at: i64,
     /// Deadlines of open incidents, in Unix seconds: incident, duty, deadline.
     pub incident_deadlines: Vec<(u64, &'static str, i64)>,
-    /// When the next grant lapses unless somebody confirms it, in Unix seconds; 0: none does.
+    /// When the next grant lapses unless it is reviewed, in Unix seconds, or 0 if none does.
     pub grant_review_due: i64,
-    /// When the next secret should get another value, in Unix seconds; 0: none has a period.
+    /// When the next secret is due for rotation, in Unix seconds, or 0 if none has a period.
     pub secret_rotation_due: i64,
-    /// Whether issuing waits for somebody to confirm a restore.
+    /// Whether issuance is on hold until an operator confirms a restore.
     pub is_issuance_held: bool,
-    /// Critical actions without approval that nobody has confirmed yet.
+    /// Unapproved critical actions that have not been confirmed yet.
     pub unconfirmed_emergencies: usize,
-    /// How long no quorum of witnesses has cosigned the audit log; 0 while none is asked.
+    /// Time since a quorum of witnesses cosigned the audit log, or 0 if none is required.
     pub witness_quorum_age: Duration,
     /// Whether that is longer than the cluster allows.
     pub is_witness_quorum_late: bool,
-    /// Room for the data.
     pub disk_space: DiskSpace,
     /// Whether the vault is sealed.
     pub is_vault_sealed: bool,
-    /// This server's clock beside the voters'.
     pub clock_state: ClockState,
     /// How far the cluster's time is ahead of this server's clock.
     pub cluster_time_ahead: Duration,
@@ -274,7 +266,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Registers everything in a registry of its own.
+    /// Creates all metrics in a new registry.
     #[must_use]
     pub fn new() -> Self {
         let metrics = Self {
@@ -491,13 +483,12 @@ impl Metrics {
         });
     }
 
-    /// The registry, to be served.
     #[must_use]
     pub fn registry(&self) -> Registry {
         self.registry.clone()
     }
 
-    /// Counts a signature that was asked for.
+    /// Counts a signing request.
     pub fn count_issued(&self, kind: &'static str, was_signed: bool) {
         let result = if was_signed { "ok" } else { "error" };
         let labels = SigningLabels { kind, result };
@@ -507,7 +498,7 @@ impl Metrics {
         }
     }
 
-    /// Counts an attestation or a resume.
+    /// Counts an attestation or a resumption.
     pub fn count_attestation(&self, method: &'static str, accepted: bool) {
         let result = if accepted { "ok" } else { "error" };
         self.agent_attestations
@@ -515,7 +506,7 @@ impl Metrics {
             .inc();
     }
 
-    /// Counts a request that policy refused.
+    /// Counts a request that was denied by policy.
     pub fn count_denied(&self, action: Action) {
         self.rejected_requests
             .get_or_create(&RefusalLabels {
@@ -537,17 +528,14 @@ impl Metrics {
         self.limit_hits.get_or_create(&LimitLabels { limit }).get()
     }
 
-    /// Notes whether a quorum answers.
     pub fn set_quorum_reachable(&self, is_reachable: bool) {
         self.quorum_answers.set(i64::from(is_reachable));
     }
 
-    /// Notes the end of this server's own SVID.
     pub fn set_own_svid_expiry(&self, unix_seconds: i64) {
         self.svid_expiry.set(unix_seconds);
     }
 
-    /// Shows what was read.
     pub fn set_gauges(&self, readings: &GaugeReadings) {
         let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.entries.set(number(readings.entries));

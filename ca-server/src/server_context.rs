@@ -1,8 +1,5 @@
-//! The parts of a server that runs.
-//!
-//! Always: production and tests make them in the same way; services and jobs take from the list what they need.
-//!
-//! Not here: the jobs and listeners that use them (`app::assemble`).
+//! The components of a running server, shared by its services and jobs. Production and tests construct them the same
+//! way.
 
 use std::sync::Arc;
 
@@ -41,66 +38,60 @@ use crate::request::denials::DenialRecorder;
 use crate::site_policy::PolicyEvaluator;
 use crate::state::State;
 
-/// Everything that services and jobs work with. A clone is the same server.
+/// Handles to a server's components. Clones refer to the same server.
 #[derive(Debug, Clone)]
 pub struct ServerContext {
     pub host: Host,
     pub consensus: Consensus,
-    /// What every request passes.
     pub guard: RequestGuard,
     pub attestors: Attestors,
-    /// Which pods may become servers.
+    /// Verifies pods that ask to become servers.
     pub server_pods: Option<ServerPodVerifier>,
     pub issuer: Arc<SvidIssuer>,
-    /// Where callers ask for them.
     pub svid_requests: SvidRequestHandler,
     pub keyring: Arc<Keyring>,
     pub push_streams: PushStreams,
     pub audit: AuditLog,
     pub rotation: AuthorityRotation,
-    /// What this server shows to callers.
+    /// The SVID that this server presents to callers.
     pub own_svid: OwnSvid,
     /// Fetches the bundles of other trust domains.
     pub bundle_refresher: BundleRefresher,
-    /// Where others fetch the trust bundle from this server, if it lets them.
+    /// This server's bundle endpoint, if enabled.
     pub bundle_endpoint: Option<BundleEndpoint>,
     pub metrics: Metrics,
-    /// How people sign in.
     pub sign_in: SignInSettings,
-    /// What jobs have noticed that operators should know.
+    /// Problems that background jobs report to operators.
     pub job_failures: JobFailures,
-    /// Streams and what belongs to them.
+    /// The tasks of streams.
     pub tasks: Tasks,
     /// When this process started.
     pub started_at: Timestamp,
 }
 
-/// What a server has before its services start.
+/// The resources that a server opens before its services start.
 pub struct ServerResources<'a> {
     pub host: Host,
     pub consensus: Consensus,
     /// The keys on disk.
     pub vault: Arc<Vault>,
     pub audit: AuditLog,
-    /// Who signs the cluster's authorities.
     pub upstream: UpstreamSetting,
-    /// How nodes may attest.
     pub attestation: &'a AttestationSettings,
-    /// Which pods may become servers.
+    /// Verifies pods that ask to become servers.
     pub server_pods: Option<ServerPodVerifier>,
-    /// How people sign in.
     pub sign_in: SignInSettings,
     pub limits: RequestLimits,
     /// Evaluates the site's policy.
     pub policy_evaluator: PolicyEvaluator,
     /// How the bundles of other trust domains are fetched.
     pub bundle_fetching: FetchSettings,
-    /// Where others fetch ours from this server.
+    /// This server's bundle endpoint, if enabled.
     pub bundle_endpoint: Option<BundleEndpoint>,
 }
 
 impl ServerContext {
-    /// Starts what the API works with. `tasks` owns the jobs, `serving_tasks` the streams, which end first.
+    /// Starts the components. `tasks` owns the jobs, and `serving_tasks` the streams, which stop first.
     pub fn start(resources: ServerResources<'_>, tasks: &Tasks, serving_tasks: &Tasks) -> Self {
         let ServerResources {
             host,
@@ -179,7 +170,7 @@ impl ServerContext {
     }
 }
 
-/// The authorities that the cluster obeys now.
+/// The authorities that the cluster currently trusts.
 #[derive(Debug)]
 struct ReplicatedTrust(Consensus);
 

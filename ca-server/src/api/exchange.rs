@@ -1,9 +1,8 @@
-//! `mintmark.exchange.v1`: SVIDs for tokens of others, such as those of CI jobs.
+//! `mintmark.exchange.v1`: exchanges third-party tokens, such as those of CI jobs, for SVIDs.
 //!
-//! Always: the log spends a token before anything is signed for it; limits by address come before cryptography; what a
-//! token shows is repeated to whoever has it, and nothing of the entries.
-//!
-//! Not here: verifying tokens (`mintmark_attestation::program_token`), and which count (`state::token_exchanges`).
+//! - A token is recorded as spent in the log before anything is signed for it.
+//! - Per-address rate limits are checked before any cryptography.
+//! - Errors may repeat the token's own claims, but reveal nothing about entries.
 
 mod delegations;
 
@@ -35,9 +34,9 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
 
-/// Selectors that a refusal repeats, so that somebody can write the entry.
+/// Maximum selectors quoted in a rejection, to help an operator write the entry.
 const SELECTORS_IN_ERROR_MAX: usize = 16;
-/// JWT-SVIDs that one exchange gives.
+/// Maximum JWT-SVIDs per exchange.
 const AUDIENCES_MAX: usize = 16;
 
 /// Implements `mintmark.exchange.v1.Exchange`.
@@ -225,7 +224,7 @@ impl ExchangeService {
         })
     }
 
-    /// Verifies a token. An issuer that was added a moment ago, on another server, may not have arrived here yet.
+    /// Verifies a token. An issuer that was just added through another server may not have been replicated here yet.
     async fn verify(
         &self,
         caller: &Caller,
@@ -250,7 +249,7 @@ impl ExchangeService {
         })
     }
 
-    /// The entry for a token, with its revision: the only one, unless the caller names its SPIFFE ID.
+    /// Returns the entry for a token, and its revision. The match must be unique unless the caller names the SPIFFE ID.
     async fn find_entry(
         &self,
         evidence: &ProgramTokenEvidence,
@@ -295,7 +294,7 @@ impl ExchangeService {
         domain.ok_or(ApiError::NotReady("no cluster yet"))
     }
 
-    /// Adds the audience that nobody named, and checks what the state does not.
+    /// Fills in the default audience, and performs the validation that the state does not.
     fn complete_issuer(&self, mut wire: wire::TokenIssuer) -> Result<wire::TokenIssuer, ApiError> {
         if wire.audience.is_empty() {
             wire.audience = format!("mintmark:{}", self.trust_domain()?);
@@ -321,7 +320,7 @@ impl ExchangeService {
     }
 }
 
-/// What somebody can tell whoever writes entries.
+/// Builds the rejection message, with the details that an operator needs to create an entry.
 fn without_entry(issuer: &TokenIssuer, shown: &Selectors, spiffe_id: &str) -> String {
     let platform: &TokenPlatform = &issuer.platform;
     let texts = shown

@@ -1,10 +1,7 @@
-//! SPIRE's `LocalAuthority` service.
+//! SPIRE's `LocalAuthority` service, with SPIRE's steps and errors.
 //!
-//! Always: in SPIRE each server rotates authorities of its own, and here the cluster has one set, so an order to any server
-//! counts for all. The steps and the refusals are SPIRE's. From afar, nobody gives an order alone: as for our own service, others
-//! have to approve it.
-//!
-//! Not here: rotation without orders (`crate::authority::rotation`), and replacing authorities as one job (`cluster`).
+//! In SPIRE, each server rotates its own authorities. Here the cluster has one set, so a request to any server applies
+//! to all. Remote requests need approval, as in our own service.
 
 use std::time::Duration;
 
@@ -27,9 +24,8 @@ use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::{State, missing_acknowledgements};
 
-/// How long an order to activate an authority waits for servers and agents that do not know it yet.
+/// How long activation waits for servers and agents that have not received the authority yet.
 const ACTIVATION_WAIT: Duration = Duration::from_secs(5);
-/// How often it is looked whether they do.
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const X509: AuthorityKind = AuthorityKind::X509;
@@ -38,7 +34,6 @@ const JWT: AuthorityKind = AuthorityKind::Jwt;
 /// Implements SPIRE's `LocalAuthority` service.
 #[derive(Debug, Clone)]
 pub struct LocalAuthorityService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub rotation: AuthorityRotation,
 }
@@ -52,12 +47,12 @@ impl From<&ServerContext> for LocalAuthorityService {
     }
 }
 
-/// The authorities of one kind, as SPIRE sorts them.
+/// The authorities of one kind, in SPIRE's slots.
 #[derive(Debug, Default)]
 struct AuthoritySlots {
     active: Option<Authority>,
     prepared: Option<Authority>,
-    /// The last one first.
+    /// Newest first.
     old: Vec<Authority>,
 }
 
@@ -84,7 +79,8 @@ fn upstream_id(authority: &Authority) -> Option<String> {
     Some(above.id().to_owned())
 }
 
-/// Whether a tainted authority is out of the bundle. The rotation does that by itself as soon as nobody needs it.
+/// Returns true if a tainted authority has left the bundle. Rotation removes it automatically once it is no longer
+/// needed.
 fn is_withdrawn(authority: &Authority) -> bool {
     let gone = [AuthorityState::Retired, AuthorityState::Revoked];
     authority.tainted && gone.contains(&authority.state())
@@ -113,7 +109,7 @@ impl LocalAuthorityService {
         kind: AuthorityKind,
     ) -> Result<(Permit, AuthoritySlots), ApiError> {
         let (_, permit) = self.guard.authorize(request, action).await?;
-        // The order may be about what another server said a moment ago.
+        // The request may be based on a recent response from another server.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         let slots = |state: &State| AuthoritySlots::from_state(state, kind);
@@ -170,15 +166,15 @@ impl LocalAuthorityService {
             let active = state.active_authority(kind);
             active.is_some_and(|active| active.id == id)
         };
-        // The rotation may have been faster.
+        // Automatic rotation may have activated it first.
         match proposed {
             Err(error) if !self.guard.consensus.read(is_active) => Err(error),
             _ => Ok(activated),
         }
     }
 
-    /// Waits until everybody knows the authority, but not long. Returns the ground on which it can sign then; `None` if it
-    /// cannot.
+    /// Waits briefly until all parties have the authority. Returns the ground for activating it, or `None` if it cannot
+    /// sign.
     async fn wait_until_known(&self, id: &str) -> Option<Ground> {
         let began = Instant::now();
         loop {
@@ -240,7 +236,7 @@ impl LocalAuthorityService {
         })
     }
 
-    /// Taints or revokes the old authorities that one outside of the cluster signed.
+    /// Taints or revokes the old authorities that an upstream authority signed.
     async fn withdraw_upstream<T: Sync>(
         &self,
         request: &Request<T>,
@@ -312,7 +308,7 @@ fn revoke(authority_id: String) -> command::Body {
     command::Body::RevokeAuthority(RevokeAuthority { authority_id })
 }
 
-/// Methods of one kind of authority each. Those for WIT answer that they are not offered.
+/// Each method handles one kind of authority. The WIT methods are unimplemented.
 impl wire::local_authority_server::LocalAuthority for LocalAuthorityService {
     async fn get_jwt_authority_state(
         &self,

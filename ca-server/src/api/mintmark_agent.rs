@@ -1,10 +1,8 @@
-//! Our own agent protocol, `mintmark.agent.v1`.
+//! Mintmark's agent protocol, `mintmark.agent.v1`.
 //!
-//! Always: one stream brings an agent everything that it may serve, as it commits, each update with its
-//! position; what makes an agent discard its identity is confirmed by a read index first. A server that
-//! has lost its leader says `stale` and keeps the stream.
-//!
-//! Not here: what an update holds (`fanout::update`), how SVIDs are made (`issuance`).
+//! One stream delivers everything that an agent may serve as it commits, each update with its position. Anything that
+//! makes an agent discard its identity is first confirmed with a read index. A server that has lost its leader reports
+//! `stale` and keeps the stream open.
 
 mod epoch_conflict;
 pub mod framing;
@@ -40,26 +38,24 @@ use crate::request::stream_caller::StreamCaller;
 use crate::server_context::ServerContext;
 use crate::state::FORMAT_WITHDRAWALS;
 
-/// A nonce of a statement; a longer one is refused.
+/// Maximum length of a statement nonce.
 const NONCE_MAX: usize = 64;
 
 /// Implements `mintmark.agent.v1.Agent`.
 #[derive(Debug, Clone)]
 pub struct MintmarkAgentService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub attestors: Attestors,
-    /// Where SVIDs are asked for.
     pub svid_requests: SvidRequestHandler,
     pub keyring: Arc<Keyring>,
     pub push_streams: PushStreams,
-    /// They end with it.
+    /// Cancelling these tasks ends the push streams.
     pub tasks: Tasks,
-    /// For agents that come back.
+    /// Outstanding nonces of resuming agents.
     pub nonces: Arc<ResumeNonces>,
-    /// For agents that keep one.
+    /// The shared statement, for agents that save one.
     pub statement_cache: Arc<StatementCache>,
-    /// The log, as checkpoints vouch for it.
+    /// The audit log, as covered by signed checkpoints.
     pub published_log: PublishedLog,
 }
 
@@ -99,7 +95,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
             true => None,
             false => self.guard.admit_statement(&caller).await?,
         };
-        // First, so that the answer has what was lost.
+        // Do this first, so that the response includes the recovered authorities.
         self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
         let (now, node_id) = (self.guard.host.clock.now(), self.keyring.node_id());
@@ -285,7 +281,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
 }
 
 impl MintmarkAgentService {
-    /// Where a line in the log about the SVID of an entry is written: it shows whose SVID it is.
+    /// Returns a tracing span that carries the entry's SPIFFE ID.
     fn about(&self, entry_id: Option<&str>) -> Span {
         let id = entry_id.and_then(|id| EntryId::parse(id).ok());
         let spiffe_id = id.and_then(|id| {
@@ -295,10 +291,10 @@ impl MintmarkAgentService {
         tracing::error_span!("svid", spiffe_id)
     }
 
-    /// Whether an agent may get its next SVID by its key, as its way to attest allows.
+    /// Checks that an agent's attestation method allows renewal by key.
     ///
     /// # Errors
-    /// [`ApiError::MustReattest`].
+    /// Returns [`ApiError::MustReattest`] otherwise.
     pub(super) fn check_may_renew_without_attesting(
         &self,
         agent: &SpiffeId,
@@ -313,7 +309,7 @@ impl MintmarkAgentService {
         self.guard.check_may_renew_without_attesting(agent, grace)
     }
 
-    /// Counts an attempt to resume this agent.
+    /// Rate-limits an attempt to resume this agent.
     fn attempt(&self, caller: &Caller, agent_id: &str) -> Result<(), ApiError> {
         let agent = SpiffeId::parse(agent_id).ok();
         let known = agent.filter(|agent| {
@@ -325,7 +321,7 @@ impl MintmarkAgentService {
     }
 }
 
-/// What is asked for; an agent that names no revision takes the entry as it is.
+/// Builds the entry reference. Revision 0 accepts the current revision.
 fn wanted(entry_id: &str, revision: u64) -> RequestedEntry<'_> {
     RequestedEntry {
         entry_id,
@@ -356,9 +352,8 @@ fn issued(signed: SignedX509) -> wire::IssuedX509 {
     }
 }
 
-/// What the caller is answered. When this server can do nothing of what was asked, because its clock is
-/// wrong or it has lost touch, the call fails as a whole: an agent then asks another server, and goes on
-/// with that one.
+/// Builds the batch response. If every item failed because of this server, such as for clock skew or a lost quorum, the
+/// whole call fails, so that the agent fails over.
 fn answered(
     mut outcomes: Vec<Result<SignedX509, ApiError>>,
     about: impl Fn(usize) -> Span,
@@ -404,7 +399,7 @@ fn item(outcome: Result<SignedX509, ApiError>) -> wire::issue_x509_response::Ite
     }
 }
 
-/// Where an agent wants to go on.
+/// Returns the position from which an agent wants to resume.
 fn resume_position(begin: &wire::agent_message::Begin) -> Option<crate::state::StatePosition> {
     begin.resume_from.as_ref().map(update::position_from_wire)
 }

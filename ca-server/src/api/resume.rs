@@ -1,10 +1,8 @@
-//! Lets an agent with an expired SVID resume, by its last accepted key.
+//! Lets an agent with an expired SVID resume by proving possession of its last accepted key.
 //!
-//! Always: a nonce serves once, for one agent, on the TLS session it was asked on, within
-//! `NONCE_LIFE`; the proof signs nonce, session and CSR together, so nothing of it can be moved
-//! elsewhere. Whether the key is the last accepted one is decided in `apply()`.
-//!
-//! Not here: first attestation (`attest`).
+//! A nonce is valid once, for one agent, on the TLS session that requested it, within `NONCE_LIFE`. The proof signs the
+//! nonce, session and CSR together, so no part can be replayed elsewhere. `apply()` decides whether the key is the last
+//! accepted one.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -29,15 +27,14 @@ use crate::request::error::ApiError;
 use crate::request::unrecorded_agent_svid::UnrecordedAgentSvid;
 use crate::state::State;
 
-/// What is signed before everything else, so that the proof fits nothing else.
+/// Domain separator for the proof's signature.
 pub const RESUME_SIGNATURE_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
 /// How long a nonce can be used.
 const NONCE_LIFE: Duration = Duration::from_secs(30);
-/// Nonces that are outstanding at once; the oldest goes first.
+/// Maximum outstanding nonces. The oldest is evicted first.
 const NONCES_MAX: usize = 10_000;
-/// A nonce's length.
 const NONCE_BYTES: usize = 32;
-/// No public key of an agent is longer.
+/// Maximum size of an agent's public key.
 const SPKI_MAX: usize = 1024;
 
 /// Outstanding nonces of this server.
@@ -52,7 +49,7 @@ struct OutstandingNonce {
 }
 
 impl ResumeNonces {
-    /// Makes a nonce for `agent` on the TLS session that `tls_exporter` names.
+    /// Issues a nonce for `agent`, bound to the TLS session of `tls_exporter`.
     pub fn issue(&self, agent: SpiffeId, tls_exporter: [u8; 32], host: &Host) -> Vec<u8> {
         let nonce = draw_bytes::<NONCE_BYTES>(&*host.entropy);
         let made_at = BootInstant::now(&*host.clock);
@@ -75,7 +72,7 @@ impl ResumeNonces {
         nonce.to_vec()
     }
 
-    /// Uses a nonce up, whether it fits or not.
+    /// Consumes a nonce, whether or not it matches.
     fn take(
         &self,
         nonce: &[u8],
@@ -98,7 +95,7 @@ impl ResumeNonces {
     }
 }
 
-/// What the agent signs by its last key.
+/// Builds the message that the agent signs with its last key.
 #[must_use]
 pub fn resume_proof_message(tls_exporter: &[u8; 32], nonce: &[u8], csr: &[u8]) -> Vec<u8> {
     let csr_hash: [u8; 32] = Sha256::digest(csr).into();
@@ -106,19 +103,19 @@ pub fn resume_proof_message(tls_exporter: &[u8; 32], nonce: &[u8], csr: &[u8]) -
 }
 
 impl MintmarkAgentService {
-    /// Parses an agent's SPIFFE ID of our own trust domain.
+    /// Parses an agent's SPIFFE ID.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if it is not an agent ID in our trust domain.
     pub(super) fn parse_agent_id(&self, text: &str) -> Result<SpiffeId, ApiError> {
         let id = SpiffeId::parse(text).map_err(|error| ApiError::invalid("agent_id", error))?;
         self.guard.check_agent_in_trust_domain("agent_id", id)
     }
 
-    /// Verifies the proof, records the resume and issues the agent's SVID.
+    /// Verifies the proof, records the resumption and issues the agent's SVID.
     ///
     /// # Errors
-    /// When anything does not fit; then nothing has changed.
+    /// Fails without changing anything if a check fails.
     pub(super) async fn resume_agent(
         &self,
         caller: &Caller,
@@ -189,7 +186,7 @@ impl MintmarkAgentService {
     }
 }
 
-/// What the state says of the key and the agent is about resuming here, not about an entry.
+/// Reports the state's `NotAuthorized` as a resumption error, since no entry is involved.
 fn of_resume(error: ApiError) -> ApiError {
     match error {
         ApiError::Refused {

@@ -1,10 +1,7 @@
-//! Everything that is served, on one set of routes.
+//! The table of all gRPC services, and their routes.
 //!
-//! Always: all services stand in one table; the TCP listener and the private socket offer the same ones with the same
-//! bounds on messages; reflection and health are on both. Each method that is offered has an action in the table of
-//! rights (`policy::roles`).
-//!
-//! Not here: listeners and TLS (`app::listeners`), and the lower bounds for clients without a certificate
+//! The TCP listener and the admin socket offer the same services with the same message limits, including reflection and
+//! health. Every offered method has an action in `policy::roles`. Clients without a certificate have lower limits
 //! (`mintmark_runtime::grpc::AnonymousClientLimits`).
 
 use axum::middleware::{from_fn, from_fn_with_state};
@@ -73,21 +70,20 @@ use super::trust_domain::TrustDomainService;
 use crate::request::approval::with_approval_headers;
 use crate::server_context::ServerContext;
 
-/// The largest request: 500 signing requests with room to spare.
+/// Maximum request size: 500 CSRs with ample room.
 pub const API_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The same for signing in, exchanging tokens and secrets: a token or some keys, a CSR and a chain.
+/// Maximum request size for sign-in, token exchange and secrets: a token or a few keys, a CSR and a chain.
 const SIGN_IN_REQUEST_BYTES_MAX: usize = 128 * 1024;
-/// The largest answer. SPIRE's agents take 4 MiB by default, ours more; a large list comes in pages.
+/// Maximum response size. SPIRE's agents accept 4 MiB by default, and ours more. Large lists are paginated.
 pub const API_RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Makes the table of services: what each is called, what answers it, how the actions of its methods begin in the
-/// table of rights, and how large a request and an answer may be.
+/// Defines the service table: each service's name, implementation, action prefix, and request and response size limits.
 macro_rules! services {
     ($($name:ident: $server:ident($service:ident), $actions:literal, $request:ident, $response:ident;)*) => {
-        /// What health and reflection call them.
+        /// The service names used by health and reflection.
         const SERVICE_NAMES: &[&str] = &[$($name),*];
 
-        /// How the actions of a service's methods begin.
+        /// The action prefix of each service's methods.
         #[cfg(test)]
         const ACTIONS: &[(&str, &str)] = &[$(($name, $actions)),*];
 
@@ -124,10 +120,10 @@ services! {
     SIGN_IN: SignInServer(SignInService), "mintmark.signin.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
 }
 
-/// The routes, and what says whether they can be used. Until it is told otherwise, they cannot.
+/// Builds the routes and their health handle, which initially reports them as not serving.
 ///
 /// # Errors
-/// [`ReflectionError`].
+/// Returns a [`ReflectionError`] if reflection cannot be set up.
 pub fn build_routes(context: &ServerContext) -> Result<(Routes, ServiceHealth), ReflectionError> {
     let (routes, health) = with_health(offered(context), SERVICE_NAMES);
     let sets = [descriptors::SPIRE_SERVER_API, descriptors::MINTMARK];
@@ -156,9 +152,9 @@ mod tests {
     use crate::api::fixture::TestServer;
     use crate::policy::Action;
 
-    /// Methods that answer nobody: they say what to use instead, or have nothing to tell.
+    /// Methods that need no permission, because they only point to an alternative or return nothing.
     const WITHOUT_RIGHTS: [&str; 11] = [
-        // For those who may count bundles.
+        // Uses the permission for counting bundles.
         "bundle.ListFederatedBundles",
         "bundle.PublishJWTAuthority",
         "bundle.PublishWITAuthority",

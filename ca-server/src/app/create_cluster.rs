@@ -1,9 +1,7 @@
-//! Making a cluster: its keys, and its first command.
+//! Creates a cluster: its keys and its first commands. The rotation job creates the first authorities.
 //!
-//! Always: the keys are sealed before anything of them is proposed, and a start that was interrupted
-//! begins again, because nothing of a cluster is known to anybody before its first command is committed.
-//!
-//! Not here: the first authorities, which the rotation job makes.
+//! Keys are sealed before they are proposed. An interrupted attempt starts over, which is safe because no other party
+//! knows the cluster until its first command commits.
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::statement::trust_domain_key_pin;
@@ -28,19 +26,15 @@ use crate::config::Config;
 use crate::state::FORMAT_NEWEST;
 
 pub const FIRST_SERVER_ID: u64 = 1;
-/// The first epoch.
 const EPOCH: u64 = 1;
-/// The first version of the data key.
 const DATA_KEY_VERSION: u32 = 1;
 
-/// What the founder is called and where it is reached.
+/// The identity and addresses of the founding server.
 #[derive(Debug, Clone)]
 pub struct FirstServer {
     /// Distinguishes its stores from those of a server whose disk was wiped.
     pub incarnation: [u8; 16],
-    /// Where peers reach it.
     pub peer_address: String,
-    /// Where agents reach it.
     pub api_address: String,
 }
 
@@ -59,7 +53,7 @@ impl FirstServer {
     }
 }
 
-/// A cluster that is about to be made.
+/// A cluster that is about to be created.
 pub struct NewCluster {
     /// Certificate of its trust-domain key.
     pub trust_domain_key_certificate: Vec<u8>,
@@ -69,10 +63,10 @@ pub struct NewCluster {
 }
 
 impl NewCluster {
-    /// Makes and seals the keys.
+    /// Generates and seals the cluster's keys.
     ///
     /// # Errors
-    /// When the cryptographic library fails.
+    /// Fails on a cryptographic library error.
     pub fn generate_keys(
         host: &Host,
         config: &Config,
@@ -150,10 +144,10 @@ impl NewCluster {
         })
     }
 
-    /// Writes the first commands: the cluster, and that it begins with the newest format.
+    /// Proposes the commands that initialize the cluster and raise it to the newest format.
     ///
     /// # Errors
-    /// When the log does not take it or the state refuses it.
+    /// Fails if a command is not committed or is rejected.
     pub async fn propose(self, consensus: &Consensus) -> Result<(), StartError> {
         let actor = Actor::server(FIRST_SERVER_ID);
         let format = RaiseFormat {
@@ -175,9 +169,9 @@ impl NewCluster {
     }
 }
 
-/// The settings that a new cluster begins with.
+/// Returns the initial settings of a new cluster.
 fn settings(config: &Config) -> Settings {
-    // The configuration was checked by resolving this very request.
+    // Configuration validation has already resolved the same TTLs.
     let ttl = TtlPolicy::resolve(config.ttl).unwrap_or_default();
     Settings {
         ca_ttl_seconds: ttl.ca.as_secs(),

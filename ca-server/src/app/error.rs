@@ -1,8 +1,6 @@
-//! Why a server does not start, or ends.
+//! Startup and runtime failures of a server.
 //!
-//! Always: each reason has a stable code and an exit code from sysexits, and leaves the data as they were.
-//!
-//! Not here: errors of requests (`request::error`).
+//! Each has a stable error code and a sysexits exit code, and leaves the data unchanged.
 
 use std::error::Error as StdError;
 use std::io;
@@ -23,24 +21,21 @@ use crate::cluster::join::JoinError;
 use crate::code::{self, Code};
 use crate::config::LoadError;
 
-/// Why a server does not start.
+/// A failure to start the server.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The configuration cannot be used.
     #[error("{}: the configuration cannot be used", code::CONFIG_INVALID)]
     Config(#[from] LoadError),
-    /// The log cannot be written as the configuration says.
+    /// The logging configuration is invalid.
     #[error("{code}: {0}", code = code::CONFIG_INVALID)]
     Logging(LoggingError),
-    /// A directory cannot be made or written.
     #[error("{code}: directory {} cannot be used", path.display(), code = directory_code(source))]
     Directory { path: PathBuf, source: io::Error },
-    /// Another process uses the data directory.
     #[error(
         "{}: data directory {} is in use by another server", code::DATA_DIR_LOCKED, path.display()
     )]
     DataDirLocked { path: PathBuf },
-    /// The data directory is not this server's.
+    /// The data directory belongs to another trust domain or cluster.
     #[error(
         "{}: data directory {} belongs to {found}, and the configuration says {expected}; nothing \
          was changed", code::DATA_DIR_FOREIGN, path.display()
@@ -49,10 +44,8 @@ pub enum StartError {
         path: PathBuf,
         /// Trust domain and cluster that the directory belongs to.
         found: String,
-        /// Whose it should be.
         expected: String,
     },
-    /// The keys directory is another server's.
     #[error(
         "{}: the keys in {} are another server's: data directory {} belongs to {owner}; nothing was \
          changed", code::DATA_DIR_FOREIGN, keys_dir.display(), data_dir.display()
@@ -60,38 +53,32 @@ pub enum StartError {
     KeysOfAnotherServer {
         keys_dir: PathBuf,
         data_dir: PathBuf,
-        /// Whose data they are.
+        /// The server that the data directory belongs to.
         owner: String,
     },
     /// A file of this server's own cannot be read or written.
     #[error("{}: {} cannot be used: {problem}", code::VAULT_UNUSABLE, path.display())]
     File { path: PathBuf, problem: String },
-    /// An address or socket cannot be listened on.
     #[error("{}: cannot listen on {address}", code::CANNOT_LISTEN)]
     Listen {
         /// The address or path.
         address: String,
         source: io::Error,
     },
-    /// The vault cannot be opened.
     #[error("{code}: the vault cannot be opened", code = vault_code(.0))]
     Vault(#[from] OpenVaultError),
-    /// The stores cannot be opened.
     #[error("{code}: the replicated log cannot be opened", code = open_code(.0))]
     Consensus(#[from] OpenError),
-    /// A store beside the log cannot be opened.
+    /// A store other than the log cannot be opened.
     #[error("{code}: a store cannot be opened", code = store_code(.0))]
     Store(#[from] StoreError),
-    /// The cluster could not be made.
     #[error("{code}: the cluster could not be made: {0}", code = code::INIT_FAILED)]
     Init(String),
-    /// The cluster could not be joined.
     #[error("{}: the cluster could not be joined", code::JOIN_FAILED)]
     Join(#[from] JoinError),
-    /// The cluster gave an answer that cannot be right.
     #[error("{code}: the cluster's answer cannot be used: {0}", code = code::JOIN_FAILED)]
     InvalidJoinResponse(String),
-    /// Kubernetes does not say which cluster this server belongs to.
+    /// The server's cluster cannot be determined from Kubernetes.
     #[error("{code}: {0}", code = code::JOIN_FAILED)]
     UnknownCluster(String),
     /// TLS or reflection could not be set up.
@@ -117,8 +104,7 @@ impl From<mintmark_identity::tls::TlsConfigError> for StartError {
     }
 }
 
-/// The code of an error, unless the disk is full. Then the data are whole, and nobody may take them for damaged, or leave them
-/// for others.
+/// Returns `code`, unless the disk is full. The data is then intact, and must not be reported as damaged or foreign.
 fn code_unless_full(code: Code, error: &(dyn StdError + 'static)) -> Code {
     match is_disk_full(error) {
         true => code::STORE_FAILED,
@@ -165,7 +151,7 @@ fn fault_code(fault: &RaftFault) -> Code {
     }
 }
 
-/// Whether a store that was good could not be read or written any more.
+/// Returns true for an I/O failure, as opposed to damaged data.
 fn is_refused_by_disk(error: &StoreError) -> bool {
     matches!(error, StoreError::Io { .. } | StoreError::Closed { .. })
 }
@@ -193,7 +179,7 @@ impl StartError {
         }
     }
 
-    /// The exit code of a process that fails with this, as `docs/errors.md` has it.
+    /// Returns the process exit code, as documented in `docs/errors.md`.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         // A full disk has an error code of its own, but scripts expect the exit code of the step that failed.
@@ -221,27 +207,25 @@ fn exit_code(code: Code) -> u8 {
     }
 }
 
-/// Why a server ended that was running.
+/// A failure that stopped the server.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// It did not start.
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("{}: this server can no longer take part in the cluster", fault_code(.0))]
     Consensus(#[source] RaftFault),
-    /// The KEK that appeared is the wrong one.
+    /// A KEK was provided after startup, but it is the wrong one.
     #[error("{}: the vault cannot be opened", code::WRONG_KEK)]
     Kek(#[source] KekError),
     #[error("{}: task {name} failed: {message}", code::TASK_FAILED)]
     Task {
-        /// Name of the task.
         name: &'static str,
         message: String,
     },
 }
 
 impl RunError {
-    /// The exit code of a process that ends with this.
+    /// Returns the process exit code.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {

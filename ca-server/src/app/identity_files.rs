@@ -1,10 +1,7 @@
 //! The server's identity on disk: its cluster membership and its peer key.
 //!
-//! Always: the data directory is one server's at a time, and one trust domain's; the peer key lies in the
-//! keys directory, outside of it, readable by its owner only. A directory that belongs to somebody else is
-//! left as it is.
-//!
-//! Not here: the vault (`mintmark_vault`), the replicated log (`mintmark_consensus`).
+//! The data directory belongs to one server and one trust domain. The peer key is stored outside it, in the keys
+//! directory, readable only by its owner. A directory that belongs to another server is never modified.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,21 +35,20 @@ const RAFT_FOLDER: &str = "raft";
 #[serde(deny_unknown_fields)]
 pub struct ClusterMembership {
     pub node_id: u64,
-    /// 16 bytes that name the cluster, hexadecimal.
+    /// The 16-byte cluster ID, in hex.
     pub cluster_id: String,
     /// Certificate of the trust-domain key, base64 of DER.
     pub trust_domain_key_certificate: String,
     /// Its own peer certificate, base64 of DER.
     pub peer_certificate: String,
-    /// Whether it made the cluster, and so may have to finish making it.
+    /// Whether this server created the cluster, and so may have to finish initializing it.
     pub founder: bool,
-    /// The other trust-domain key that servers believe while it is being replaced: its certificate, base64 of DER.
+    /// The certificate of the other trust-domain key that is trusted during a replacement, base64 of DER.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_keys: Vec<String>,
 }
 
 impl ClusterMembership {
-    /// From what a cluster gave.
     #[must_use]
     pub fn new(
         node_id: u64,
@@ -102,11 +98,11 @@ impl ClusterMembership {
 struct IdentityFile {
     format: u32,
     trust_domain: String,
-    /// 16 bytes, hexadecimal; drawn once, so that a repeated admission is recognised.
+    /// 16 random bytes in hex, generated once so that a repeated admission is recognized.
     incarnation: String,
     membership: Option<ClusterMembership>,
-    /// CRC-32C of this file without this field, hexadecimal: a certificate that rotted would not be
-    /// noticed here, but would shut this server out of its own cluster.
+    /// CRC-32C of this file without this field, in hex. A corrupted certificate would otherwise go unnoticed and lock
+    /// this server out of its cluster.
     #[serde(default)]
     checksum: String,
 }
@@ -133,17 +129,17 @@ pub fn was_admitted(disk: &dyn Disk, data_dir: &Path) -> bool {
     identity.is_some_and(|identity| identity.membership.is_some())
 }
 
-/// Where a server with this keys directory has its sealed vault key pair.
+/// Returns the path of the sealed vault key pair.
 #[must_use]
 pub fn vault_file(keys_dir: &Path) -> PathBuf {
     keys_dir.join(VAULT_FILE)
 }
 
-/// Deletes what a server had as a member of a cluster that has removed it: its data, and the keys that nobody accepts any
-/// more. The key-encryption key stays. If this is interrupted, it can be repeated.
+/// Deletes a removed server's data and its now useless keys, but keeps the key-encryption key. Safe to repeat if
+/// interrupted.
 ///
 /// # Errors
-/// When a file cannot be deleted.
+/// Fails if a file cannot be deleted.
 pub fn delete_former_membership(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -169,7 +165,7 @@ fn delete_content(disk: &dyn Disk, folder: &Path, kept: &str) -> io::Result<()> 
         let path = folder.join(name);
         if disk.remove_file(&path).is_err() {
             delete_content(disk, &path, "")?;
-            // An empty folder does no harm.
+            // A leftover empty directory is harmless.
             let _ = disk.remove_folder(&path);
         }
     }
@@ -188,10 +184,10 @@ pub struct IdentityFiles {
 }
 
 impl IdentityFiles {
-    /// Makes and locks the directories, and reads who this server is.
+    /// Creates and locks the directories, and loads the server's identity.
     ///
     /// # Errors
-    /// When a directory cannot be used, is in use, or is somebody else's.
+    /// Fails if a directory is unusable, in use, or belongs to another server.
     pub fn open(
         disk: Arc<dyn Disk>,
         config: &Config,
@@ -240,7 +236,7 @@ impl IdentityFiles {
             incarnation,
             _lock: lock,
         };
-        // Before anybody is asked to admit this server, so that it can ask again.
+        // Persist the incarnation before requesting admission, so that the request can be repeated.
         place.write_identity()?;
         Ok(place)
     }
@@ -251,19 +247,19 @@ impl IdentityFiles {
         self.identity.membership.as_ref()
     }
 
-    /// Remembers who this server is.
+    /// Saves this server's membership.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub fn save_membership(&mut self, membership: ClusterMembership) -> Result<(), StartError> {
         self.identity.membership = Some(membership);
         self.write_identity()
     }
 
-    /// Saves the certificate that this server presents from now on, and the keys by which it verifies others.
+    /// Saves the certificate that this server presents, and the keys that it verifies others with.
     ///
     /// # Errors
-    /// When the file cannot be written. Then nothing is remembered.
+    /// Fails if the file cannot be written, in which case nothing changes.
     pub fn save_peer_credentials(
         &mut self,
         peer_credentials: &PeerCredentials,
@@ -307,13 +303,14 @@ impl IdentityFiles {
         self.incarnation
     }
 
-    /// Where the replicated log lives.
+    /// Returns the directory of the replicated log.
     #[must_use]
     pub fn raft_folder(&self) -> PathBuf {
         self.raft_folder_of(self.membership().map_or(0, |member| member.node_id))
     }
 
-    /// The same for a server with this id. Each epoch has a folder of its own, so that one begins beside the last.
+    /// Returns the log directory for `node_id`. Each epoch has its own, so that a new one can start beside the previous
+    /// one.
     #[must_use]
     pub fn raft_folder_of(&self, node_id: u64) -> PathBuf {
         // Ids carry the number of epochs before theirs in their upper half.
@@ -325,23 +322,21 @@ impl IdentityFiles {
         }
     }
 
-    /// Where other stores live.
     #[must_use]
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
 
-    /// Where the sealed vault key pair lives.
     #[must_use]
     pub fn vault_file(&self) -> PathBuf {
         vault_file(&self.keys)
     }
 
-    /// Checks that the keys directory holds the keys of the member whose data these are. Called before
-    /// anything is made there.
+    /// Checks that the keys directory belongs to the same member as the data directory. Call it before creating
+    /// anything there.
     ///
     /// # Errors
-    /// When it holds another server's, or none although this server is a member.
+    /// Fails if it holds another server's keys, or none although this server is a member.
     pub fn check_keys(&self) -> Result<(), StartError> {
         let Some(member) = self.membership() else {
             return Ok(());
@@ -371,10 +366,10 @@ impl IdentityFiles {
         })
     }
 
-    /// The key that identifies this server to its peers. It is made if there is none.
+    /// Loads or generates the key that identifies this server to its peers.
     ///
     /// # Errors
-    /// When it cannot be read, written or used, or others may read it.
+    /// Fails if the key cannot be read or written, is invalid, or is readable by others.
     pub fn peer_key(&self) -> Result<PeerKey, StartError> {
         let path = self.keys.join(PEER_KEY_FILE);
         if let Some(pkcs8) = read_optional(&*self.disk, &path)? {
@@ -443,7 +438,7 @@ fn read_optional(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, StartE
     }
 }
 
-/// A P-256 key of this server's own, with a request that proves it.
+/// This server's P-256 peer key, with a CSR as proof of possession.
 #[derive(Debug)]
 pub struct PeerKey {
     pkcs8: SecretBytes,
@@ -452,7 +447,7 @@ pub struct PeerKey {
 }
 
 impl PeerKey {
-    /// Reads a key; `None` if it cannot sign a request.
+    /// Parses a key. Returns `None` if it cannot sign a CSR.
     #[must_use]
     pub fn new(pkcs8: SecretBytes) -> Option<Self> {
         let key = KeyPair::try_from(pkcs8.expose()).ok()?;
@@ -467,32 +462,30 @@ impl PeerKey {
         })
     }
 
-    /// A fresh key; `None` when the cryptographic library refuses.
+    /// Generates a key. Returns `None` on a cryptographic library error.
     #[must_use]
     pub fn generate() -> Option<Self> {
         let key = SigningKey::generate(KeyAlgorithm::EcP256).ok()?;
         Self::new(SecretBytes::from(key.to_pkcs8().ok()?))
     }
 
-    /// The private half, PKCS#8.
+    /// Returns the private key as PKCS#8.
     #[must_use]
     pub fn pkcs8(&self) -> &SecretBytes {
         &self.pkcs8
     }
 
-    /// The request, DER.
+    /// Returns the CSR as DER.
     #[must_use]
     pub fn csr(&self) -> &[u8] {
         &self.csr
     }
 
-    /// The request, verified.
     #[must_use]
     pub fn verified_csr(&self) -> &VerifiedCsr {
         &self.verified_csr
     }
 
-    /// Gives up the request and keeps the private half.
     #[must_use]
     pub fn into_parts(self) -> (SecretBytes, VerifiedCsr) {
         (self.pkcs8, self.verified_csr)

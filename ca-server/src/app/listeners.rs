@@ -1,9 +1,7 @@
-//! What a server listens on.
+//! The server's listeners.
 //!
-//! Always: everything is bound before anything is made or changed, so that a port in use leaves the data
-//! as they were; the private socket is for its own user only.
-//!
-//! Not here: what is served (`api::routes`, `mintmark_consensus`).
+//! All are bound before anything is created or changed, so a port conflict leaves the data untouched. The admin socket
+//! is restricted to the server's user.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,35 +30,34 @@ use crate::config::limits::{CONNECTIONS, ListenerLimits};
 use crate::metrics::Metrics;
 use crate::own_svid::OwnSvid;
 
-/// A connection this old is drained: agents then spread over the servers again.
+/// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
 /// Interval of the server's own pings. They only reclaim the connections of agents that have vanished: agents detect a dead
 /// server with their own. Pings are all that an idle fleet costs.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(50);
-/// Calls at one time on one connection of an agent.
+/// Maximum concurrent calls per agent connection.
 const STREAMS_MAX: u32 = 256;
-/// What an agent may send ahead: a full batch in a few round trips, and not a MiB for each of thousands.
+/// Flow-control window: a full batch takes a few round trips, without reserving 1 MiB for each of thousands of agents.
 const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
-/// Bytes of requests that one connection may have under way: several of the largest.
+/// Request bytes in flight per connection: several maximum-size requests.
 const REQUEST_BYTES_MAX: usize = 8 * API_REQUEST_BYTES_MAX;
 
-/// Everything that is bound.
 pub struct Listeners {
     api: Box<dyn Listener>,
     peer: Box<dyn Listener>,
     admin: Box<dyn Listener>,
     http: Option<Box<dyn Listener>>,
     openid: Option<Box<dyn Listener>>,
-    /// Of the bundle endpoint.
+    /// The bundle endpoint.
     federation: Option<Box<dyn Listener>>,
     limits: ListenerLimits,
 }
 
 impl Listeners {
-    /// Binds everything that the configuration names.
+    /// Binds all configured listeners.
     ///
     /// # Errors
-    /// The first that cannot be bound.
+    /// Returns the first bind failure.
     pub async fn bind(host: &Host, config: &Config) -> Result<Self, StartError> {
         let listen = &config.listen;
         let http = match &listen.http {
@@ -89,37 +86,36 @@ impl Listeners {
         })
     }
 
-    /// Where the API is reached.
+    /// Returns the advertised API address.
     #[must_use]
     pub fn api_address(&self, config: &Config) -> String {
         advertised(config.listen.advertise_api.as_ref(), self.api.as_ref())
     }
 
-    /// Where the peers' port is reached.
+    /// Returns the advertised peer address.
     #[must_use]
     pub fn peer_address(&self, config: &Config) -> String {
         advertised(config.listen.advertise_peer.as_ref(), self.peer.as_ref())
     }
 
-    /// Where probes and metrics are reached.
+    /// Returns the address of the probes and metrics.
     #[must_use]
     pub fn http_address(&self) -> Option<String> {
         self.http.as_ref().map(|listener| listener.local_address())
     }
 
-    /// Takes the port at which services outside read documents.
+    /// Takes the listener for OpenID discovery.
     pub fn take_openid_listener(&mut self) -> Option<Box<dyn Listener>> {
         self.openid.take()
     }
 
-    /// Where the bundle endpoint listens.
     #[must_use]
     pub fn bundle_endpoint_address(&self) -> Option<String> {
         let listener = self.federation.as_ref();
         listener.map(|listener| listener.local_address())
     }
 
-    /// Takes the peers' port, which is served before the rest.
+    /// Takes the peer listener, which is served before the others.
     #[must_use]
     pub fn take_peer_listener(self) -> (Box<dyn Listener>, ClientListeners) {
         (
@@ -160,7 +156,7 @@ async fn unix(host: &Host, path: &Path) -> Result<Box<dyn Listener>, StartError>
     })
 }
 
-/// The listeners that callers use.
+/// The client-facing listeners.
 pub struct ClientListeners {
     api: Box<dyn Listener>,
     admin: Box<dyn Listener>,
@@ -169,24 +165,23 @@ pub struct ClientListeners {
     limits: ListenerLimits,
 }
 
-/// What the front serves.
+/// The services and settings of the client-facing listeners.
 pub struct ServeOptions {
     pub host: Host,
     pub routes: Routes,
     /// TLS of the TCP listener.
     pub tls: ServerConfigSource,
     pub metrics: Metrics,
-    /// What is not ready yet.
     pub readiness: Readiness,
-    /// The status page, and the audit log for everybody.
+    /// The status page and the public audit log.
     pub status_and_log_router: Router,
-    /// Shows the trust bundle to other trust domains.
+    /// Serves the trust bundle to other trust domains.
     pub bundle_endpoint: Option<HttpServer>,
     pub drain: DrainWatch,
 }
 
 impl ClientListeners {
-    /// Serves until the drain.
+    /// Serves until draining starts.
     pub fn serve(self, serve_options: ServeOptions, tasks: &Tasks) {
         let ServeOptions {
             host,
@@ -268,10 +263,11 @@ fn connection_limits(configured: &ListenerLimits) -> ConnectionLimits {
     configured.resolve(room)
 }
 
-/// TLS of the API: the server's own SVID; a client may show one, which then must verify.
+/// Builds the API's TLS configuration. The server presents its own SVID. A client certificate is optional, but must
+/// verify if presented.
 ///
 /// # Errors
-/// Never in practice.
+/// Does not fail in practice.
 pub fn api_tls(
     host: &Host,
     consensus: Consensus,

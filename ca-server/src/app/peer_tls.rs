@@ -1,10 +1,8 @@
-//! How servers know each other.
+//! Mutual TLS authentication between servers.
 //!
-//! Always: a peer shows a certificate by the trust-domain key that names its node id; it counts only if
-//! the replicated list has that server with that very key. Of nodes that the list does not have yet, only
-//! those admitted later than it goes are believed, so that who was removed stays out.
-//!
-//! Not here: the certificates' rules (`mintmark_identity::svid::x509::peer_certificate`).
+//! A peer presents a certificate that names its node ID, signed by the trust-domain key. It is accepted only if the
+//! replicated server list has that node with the same key. An unlisted node is accepted only if its ID is newer than
+//! the list, so removed servers stay out.
 
 mod known_chains;
 
@@ -33,11 +31,11 @@ use crate::state::State;
 pub struct PeerCredentials {
     /// This server's peer certificate.
     pub certificate: Vec<u8>,
-    /// The present key first; there is another one while it is being replaced.
+    /// The current key first, followed by the other one during a replacement.
     pub trust_domain_certificates: Vec<Vec<u8>>,
 }
 
-/// This server's part in the peers' protocol. A clone shares it.
+/// This server's peer credentials and authentication. Clones share state.
 #[derive(Debug, Clone)]
 pub struct PeerTls(Arc<Inner>);
 
@@ -45,16 +43,16 @@ pub struct PeerTls(Arc<Inner>);
 struct Inner {
     clock: Arc<dyn Clock>,
     own: RwLock<OwnCredentials>,
-    /// Consensus holds this server's part too, so whoever ends it breaks the circle.
+    /// Consensus also holds this value, so the cycle must be broken at shutdown.
     consensus: RwLock<Option<Consensus>>,
     known_chains: VerifiedChainCache,
-    /// How often it has shown something else.
+    /// Number of credential changes.
     changes: AtomicU64,
-    /// Connects to nobody.
+    /// A client configuration that rejects every server.
     refusing: Arc<ClientConfig>,
 }
 
-/// Trusts nobody: used before the server has joined a cluster.
+/// Empty credentials and trust, used before the server has joined a cluster.
 #[derive(Debug)]
 struct NoIdentity;
 
@@ -79,10 +77,10 @@ struct OwnCredentials {
 }
 
 impl PeerTls {
-    /// A server that cannot show who it is yet.
+    /// Creates an instance without credentials.
     ///
     /// # Errors
-    /// Never in practice: TLS cannot be set up.
+    /// Fails if TLS cannot be configured, which does not happen in practice.
     pub fn new(clock: Arc<dyn Clock>) -> Result<Self, TlsConfigError> {
         let nobody: Arc<dyn SvidSource> = Arc::new(NoIdentity);
         let no_keys: Arc<dyn TrustDomainKeySource> = Arc::new(NoIdentity);
@@ -101,7 +99,7 @@ impl PeerTls {
     /// Presents this certificate from now on, and trusts peers certified by these keys.
     ///
     /// # Errors
-    /// What is wrong with the certificate.
+    /// Fails if the certificate is invalid.
     pub fn set_credentials(
         &self,
         peer_credentials: PeerCredentials,
@@ -120,10 +118,10 @@ impl PeerTls {
         Ok(())
     }
 
-    /// The same with the private key that it has already.
+    /// Replaces the certificates and keeps the private key.
     ///
     /// # Errors
-    /// As [`Self::set_credentials`], and when it has shown nothing yet.
+    /// Fails like [`Self::set_credentials`], or if no credentials have been set.
     pub fn update_certificates(&self, peer_credentials: PeerCredentials) -> Result<(), String> {
         let private_key = self.own().private_key.clone();
         self.set_credentials(
@@ -146,7 +144,7 @@ impl PeerTls {
         self.0.own.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks this consensus who is a server.
+    /// Attaches the consensus instance that provides the server list.
     pub fn attach_consensus(&self, consensus: Consensus) {
         *self
             .0
@@ -155,7 +153,7 @@ impl PeerTls {
             .unwrap_or_else(PoisonError::into_inner) = Some(consensus);
     }
 
-    /// Lets go of consensus, which has ended.
+    /// Releases the consensus instance after it has stopped.
     pub fn detach_consensus(&self) {
         *self
             .0
@@ -164,10 +162,10 @@ impl PeerTls {
             .unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// TLS of the peers' port.
+    /// Builds the TLS configuration of the peer port.
     ///
     /// # Errors
-    /// Never in practice.
+    /// Does not fail in practice.
     pub fn server_tls(&self) -> Result<ServerConfigSource, TlsConfigError> {
         let (identity, keys) = (Arc::new(self.clone()), Arc::new(self.clone()));
         let authorizer = Authorizer::new(|id| PeerName::parse(id).is_some());
@@ -185,7 +183,7 @@ impl PeerTls {
     fn counts(&self, node: NodeId, spki: &[u8]) -> bool {
         match self.consensus() {
             Some(consensus) => consensus.read(|state| may_speak(state, node, spki)),
-            // Before the log is open nothing is known of anybody, and after it nothing is served.
+            // There is no server list before the log is open, and nothing is served after it closes.
             None => true,
         }
     }
@@ -261,7 +259,7 @@ impl PeerAuth for PeerTls {
         let config = match peer_client_config(clock, identity, keys, authorizer) {
             Ok(config) => Arc::new(config),
             Err(error) => {
-                // Never plain text: rather no connection at all.
+                // Refuse to connect rather than fall back to plaintext.
                 tracing::error!(%error, "TLS between servers cannot be set up");
                 Arc::clone(&self.0.refusing)
             }

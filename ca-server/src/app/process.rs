@@ -1,6 +1,4 @@
-//! A server that a configuration file describes, as the work of its process.
-//!
-//! Not here: what every daemon does around its work (`mintmark_runtime::daemon`).
+//! Runs a server from a configuration file as a daemon process (see `mintmark_runtime::daemon`).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,10 +27,10 @@ impl DaemonConfig for Config {
     }
 }
 
-/// Runs a server in the foreground until a signal ends it, or the `parent` is gone. One for each process.
+/// Runs a server in the foreground until it receives a signal or `parent_process` exits. Call it once per process.
 ///
 /// # Errors
-/// Why it did not start, or ended.
+/// Returns the startup or runtime failure.
 #[inline]
 pub fn run_with_config_file(
     host: Host,
@@ -49,7 +47,7 @@ fn run_process(
     load_file: fn(&Host, &Path) -> Result<Config, LoadError>,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
-    // Boxed, so that who calls it does not compile the whole server again.
+    // Boxed, so that the calling crate does not compile the whole server again.
     async move {
         let read = || load_file(&host, &path);
         let config = read().map_err(StartError::from)?;
@@ -83,19 +81,19 @@ impl From<ProcessError> for StartError {
     }
 }
 
-/// Reads a server's configuration file as its process would.
+/// Loads a configuration file as the server process would.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the file is unreadable or invalid.
 #[inline]
 pub fn load_file(host: &Host, path: &Path) -> Result<Config, LoadError> {
     load(host.disk.as_ref(), path, &environment)
 }
 
-/// The same for a file whose content was read already: it may be a pipe.
+/// Like [`load_file`], for content that was already read, for example from a pipe.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the content is invalid.
 #[inline]
 pub fn parse_config(content: &[u8], path: &Path) -> Result<Config, LoadError> {
     parse(content, path, &environment)

@@ -1,9 +1,7 @@
-//! Start-up: opens directories, sockets, keys and the replicated log.
+//! Startup: opens directories, sockets, keys and the replicated log.
 //!
-//! Always: what can fail is tried before anything is changed that others know of; an interrupted first
-//! start or admission is finished by the next start.
-//!
-//! Not here: what runs on it (`assemble`).
+//! Fallible steps run before any change that other servers can see. An interrupted first start or admission is
+//! completed by the next start.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,12 +27,12 @@ use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
 use crate::state::{FORMAT_NEWEST, State};
 
-/// How long a server keeps asking to be admitted by a cluster that does not answer.
+/// How long a server retries joining an unreachable cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between two such questions.
+/// Delay between join attempts.
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
 
-/// What is there before consensus is opened.
+/// Resources acquired before consensus is opened.
 pub struct ServerStartup {
     pub(super) host: Host,
     pub(super) config: Arc<Config>,
@@ -47,7 +45,7 @@ pub struct ServerStartup {
 }
 
 impl ServerStartup {
-    /// Everything that can be found out or bound without changing what a cluster knows.
+    /// Runs all startup steps that do not change the cluster.
     pub(super) async fn prepare(
         host: Host,
         config: Config,
@@ -79,7 +77,7 @@ impl ServerStartup {
         })
     }
 
-    /// Asks a member to admit this server.
+    /// Requests admission from a member.
     pub(super) async fn join_cluster(
         &mut self,
         join_config: &JoinConfig,
@@ -132,8 +130,8 @@ impl ServerStartup {
         Ok(())
     }
 
-    /// Joins, and asks again while the member cannot be reached: a cluster that has just been made has
-    /// no SVID to answer with yet. The token admits one key, so asking twice is asking once.
+    /// Requests admission, retrying while the member is unreachable: a new cluster has no SVID to serve with yet.
+    /// Retries are idempotent, because the token admits one key.
     async fn admitted(
         &self,
         target: &JoinTarget,
@@ -175,7 +173,7 @@ impl ServerStartup {
             let shown = known.peer_credentials();
             self.show(shown.ok_or_else(|| self.bad_identity("a certificate"))?)?;
         } else {
-            // Remembered before the log is made, so that a start that is interrupted finds it again.
+            // Save the membership before creating the log, so that an interrupted start can continue.
             self.identity_files.save_membership(ClusterMembership::new(
                 FIRST_SERVER_ID,
                 cluster_id,
@@ -202,7 +200,7 @@ impl ServerStartup {
         Ok(consensus)
     }
 
-    /// Makes the cluster, unless it is made or somebody else's.
+    /// Creates the cluster if this server is its founder and it does not exist yet.
     pub(super) async fn create_cluster_if_needed(
         &mut self,
         consensus: &Consensus,
@@ -223,7 +221,7 @@ impl ServerStartup {
             if complete.is_some_and(|(key, own)| !key.is_empty() && !own.is_empty()) {
                 return Ok(());
             }
-            // A start was interrupted: the log says how far it came.
+            // A previous start was interrupted. The log shows how far it got.
             let interrupted = |_| StartError::Init("the log of a first start is stuck".to_owned());
             consensus.read_index().await.map_err(interrupted)?;
             if let Some((key, own)) = consensus.read(founded) {
@@ -252,7 +250,7 @@ impl ServerStartup {
             foundation.trust_domain_key_certificate.clone(),
             foundation.peer_certificate.clone(),
         );
-        // On the heap: it happens once, and would make every future around it larger.
+        // Boxed because it runs once and would enlarge every enclosing future.
         Box::pin(foundation.propose(consensus)).await?;
         self.founded(cluster_id, &key, &own)?;
         tracing::info!(trust_domain = %self.config.trust_domain, "cluster made");
@@ -297,7 +295,7 @@ impl ServerStartup {
     }
 }
 
-/// Certificates of the trust-domain key and of the founder, when the cluster is made.
+/// Returns the certificates of the trust-domain key and the founder, once the cluster exists.
 fn founded(state: &State) -> Option<(Vec<u8>, Vec<u8>)> {
     let key = state.trust_domain_key()?.certificate.clone();
     Some((key, state.server(FIRST_SERVER_ID)?.peer_certificate.clone()))

@@ -1,8 +1,8 @@
 //! Admits new servers to the cluster.
 //!
-//! Always: limits come first, then the proof of possession of the peer key; the token is consumed for
-//! that very key by one command; the peer certificate names the id that the log assigned. A reply that
-//! was lost can be asked for again by the same key.
+//! Rate limits are checked first, then proof of possession of the peer key. A single command consumes the token for
+//! that key, and the peer certificate names the ID that the log assigned. If the response is lost, the same key can
+//! repeat the request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,21 +29,20 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::state::{FORMAT_FIRST, FORMAT_WITHDRAWALS, State, is_valid_name_or_address};
 
-/// Longest and shortest life of a server token.
+/// Maximum and default TTL of a server token.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);
 /// How long a request for a token waits for the trust-domain key to be rotated.
 const KEY_ROTATION_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Length of a store's incarnation.
 const INCARNATION_LENGTH: usize = 16;
-/// Longest token that is looked at.
+/// Maximum token length.
 const TOKEN_MAX: usize = 256;
 
-/// Makes a token that admits one server. Another call makes another token: none is kept, so none could be
-/// given a second time.
+/// Creates a token that admits one server. The token is not stored, so every call returns a new one.
 ///
 /// # Errors
-/// When the cluster does not take it.
+/// Fails if the cluster rejects the command.
 pub async fn create_server_token(
     guard: &RequestGuard,
     actor: Actor,
@@ -127,7 +126,7 @@ fn server_identity(state: &State) -> Result<(SpiffeId, Vec<u8>), ApiError> {
     Ok((SpiffeId::server_id(domain), pin.to_vec()))
 }
 
-/// A request to join, checked.
+/// A validated join request.
 struct JoinCandidate {
     server: Server,
     spki: Vec<u8>,
@@ -136,7 +135,7 @@ struct JoinCandidate {
 
 impl JoinCandidate {
     fn check(request: wire::JoinRequest) -> Result<Self, ApiError> {
-        // The log keeps what the state refuses.
+        // Validate before proposing, because the log keeps even rejected commands.
         if !is_valid_name_or_address(&request.name) {
             return Err(ApiError::invalid("name", "is too long or not text"));
         }
@@ -170,7 +169,7 @@ impl JoinCandidate {
     }
 }
 
-/// What admission needs of the state.
+/// The state needed for an admission.
 struct AdmissionContext {
     id: [u8; 16],
     epoch: u64,
@@ -196,10 +195,10 @@ impl AdmissionContext {
     }
 }
 
-/// Admits a server. The caller has been limited by its address already.
+/// Admits a server. The caller must already have been rate-limited by address.
 ///
 /// # Errors
-/// When the request is wrong, the token is, or this server is sealed.
+/// Fails if the request or token is invalid, or this server is sealed.
 pub async fn admit_server(
     guard: &RequestGuard,
     keyring: &Keyring,
@@ -247,7 +246,7 @@ pub async fn admit_server(
         }
     };
     let node_id = admitted.result.node_id;
-    // The keys may have been replaced meanwhile. From here on, the next replacement waits for this server.
+    // The keys may have been replaced in the meantime. From here on, the next replacement waits for this server.
     let cluster = read()?;
     let wrapped = wrap(guard, keyring, &cluster, &candidate.vault_key)?;
     let certificate = certify(guard, keyring, &cluster, &candidate, node_id)?;
@@ -266,7 +265,7 @@ pub async fn admit_server(
     })
 }
 
-/// Admits a pod of the servers' StatefulSet. This server vouches for it.
+/// Admits a pod of the servers' StatefulSet, which this server verifies on the cluster's behalf.
 async fn admit_pod(
     guard: &RequestGuard,
     own_id: u64,
@@ -308,7 +307,8 @@ async fn admit_pod(
     guard.propose(actor, admit, None).await
 }
 
-/// Kubernetes never runs two pods of one name. So while the server of this name answers, somebody else has the token.
+/// Rejects the request while a server of the same name is reachable. Kubernetes never runs two pods with one name, so
+/// the token would be in the wrong hands.
 async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<(), ApiError> {
     let consensus = &guard.consensus;
     let named: BTreeSet<u64> = consensus.read(|state| {
@@ -317,7 +317,7 @@ async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<()
         });
         others.map(|known| known.node_id).collect()
     });
-    // They are asked now: if this server has just started, it has not heard of them yet. It never counts as silent itself.
+    // Probe them now, since a server that just started has no reachability data. It never counts itself as unreachable.
     let silent = consensus.unreachable_among(&named).await;
     let reachable = consensus.reachable_members();
     let mut named = named.iter();
@@ -365,7 +365,7 @@ fn certify(
         .map_err(|e| ApiError::Internal(format!("the peer certificate: {e}")))
 }
 
-/// Gives who was admitted its certificate and the data key.
+/// Records the admitted server's certificate and wrapped data key.
 async fn complete(
     guard: &RequestGuard,
     keyring: &Keyring,

@@ -1,10 +1,8 @@
-//! Keeping the Raft membership in line with the state.
+//! Reconciles the Raft membership with the servers in the replicated state.
 //!
-//! Always: the state decides who is a server; this job, on the leader, adds missing servers, lets
-//! all but non-voters vote once they have caught up and hold the audit leaves (decision 0043), updates their
-//! addresses, removes those that are to leave, and then has the state forget them (`removal`). It
-//! runs after every change and at regular intervals, so the next leader finishes what was
-//! interrupted.
+//! On the leader, this job adds missing servers, updates addresses, and promotes all but non-voters once they have
+//! caught up and hold the audit leaves (decision 0043). It removes leaving servers and then deletes their records
+//! (`removal`). It runs after every change and periodically, so a new leader completes interrupted work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,32 +14,31 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
 use crate::state::State;
 
-/// How often the job looks when nothing changes.
+/// Interval between runs when nothing changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks that changes cause.
+/// Minimum delay between runs triggered by changes.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
-/// After a member could not be promoted or taken out yet: what is lacking may be small.
+/// Retry delay after a failed promotion or removal. Short, since the member may have almost caught up.
 const STUCK_PAUSE: Duration = Duration::from_millis(200);
 /// Voters beyond this number only slow the log down.
 pub const VOTERS_MAX: usize = 5;
 
-/// One step towards the wanted membership.
+/// One step toward the desired membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipStep {
-    /// Let it get the log.
+    /// Add a learner.
     Add(u64, String),
-    /// It is reached elsewhere.
     ChangeAddress(u64, String),
     Promote(u64),
     Remove(u64),
-    /// It is out: have the state forget it.
+    /// Delete the record of a server that has left the Raft group.
     DeleteServerRecord(u64),
 }
 
-/// What the state says.
+/// The membership according to the replicated state.
 #[derive(Debug, Default)]
 pub struct DesiredMembership {
-    /// Servers, and where they are reached.
+    /// Servers and their peer addresses.
     pub servers: BTreeMap<u64, String>,
     /// Servers that are to leave.
     pub leaving: BTreeSet<u64>,
@@ -55,12 +52,12 @@ pub struct CurrentMembership {
     /// Members and their addresses.
     pub members: BTreeMap<u64, String>,
     pub voters: BTreeSet<u64>,
-    /// Whether nothing can take that back.
+    /// Whether this membership is applied, and so cannot be rolled back.
     pub is_membership_applied: bool,
 }
 
-/// The next step; one at a time, because Raft changes its membership one step at a time. Who could not be
-/// taken out or promoted just now (`stuck_node_ids`) holds up no other.
+/// Returns the next single step, since Raft allows one membership change at a time. Members that could not be removed
+/// or promoted (`stuck_node_ids`) do not block others.
 #[must_use]
 pub fn next_step(
     desired_membership: &DesiredMembership,
@@ -143,7 +140,7 @@ pub fn start_reconciling_members(consensus: Consensus, tasks: &Tasks) {
     });
 }
 
-/// Takes the step that is due, if this server leads; gives it back if it could not be taken.
+/// Performs the next step if this server is the leader. Returns the step if it failed.
 async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<MembershipStep> {
     let status = consensus.watch_status().borrow().clone();
     if status.role != RaftRole::Leader || status.is_joint_consensus {
@@ -178,7 +175,7 @@ async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<Membe
 
 fn wanted(state: &State) -> DesiredMembership {
     let (leaving, staying): (Vec<_>, Vec<_>) = state.servers().partition(|server| server.leaving);
-    // A server whose certificate is not recorded yet could not speak to anybody.
+    // A server cannot communicate with peers until its certificate is recorded.
     let ready = staying
         .into_iter()
         .filter(|server| !server.peer_certificate.is_empty());
@@ -192,13 +189,13 @@ fn wanted(state: &State) -> DesiredMembership {
     }
 }
 
-/// Has the state forget a server that has left; nobody speaks with it any more then.
+/// Deletes the record of a server that has left, after which peers reject it.
 async fn forget(consensus: &Consensus, node_id: u64) -> Option<MembershipStep> {
     let actor = Actor::server(consensus.node_id());
     let body = command::Body::ForgetServer(ForgetServer { node_id });
     match consensus.propose(body, actor, None).await {
         Ok(proposed) => {
-            // Refused when another leader has said so before.
+            // Rejected if another leader has already deleted it.
             if proposed.result.refusal() == Refusal::Unspecified {
                 tracing::info!(node_id, "a server has left the cluster");
             }

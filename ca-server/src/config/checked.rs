@@ -1,9 +1,7 @@
-//! The server's configuration, checked.
+//! Validates the server's configuration.
 //!
-//! Always: a [`Config`] can be run. Whatever is wrong with a [`RawConfig`] is reported together, each
-//! fault with the key that holds it; nothing is corrected silently.
-//!
-//! Not here: what exists on the machine (files, ports), which is found out at start.
+//! All errors in a [`RawConfig`] are reported together, each with its key, and nothing is corrected silently. Files and
+//! ports are checked later, at startup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,68 +39,61 @@ use crate::state::BACKUP_RECIPIENTS_MAX;
 pub const DEFAULT_API_PORT: u16 = 8081;
 /// Default port between servers.
 pub const DEFAULT_PEER_PORT: u16 = 8082;
-/// What a server is called when nobody says.
 pub const DEFAULT_SERVER_NAME: &str = "server";
-/// A name is shown in tables; longer ones are refused.
+/// Maximum length of a server name, which appears in tables.
 const NAME_MAX: usize = 64;
-/// Log entries between two snapshots, when nobody says.
+/// Default number of log entries between snapshots.
 pub const DEFAULT_SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Fewer would write a snapshot for nearly every command.
 const SNAPSHOT_ENTRIES_MIN: u64 = 20;
-/// Time between two backups, when nobody says. Authorities are prepared hours before they sign, so each backup has
-/// those that sign until the next one.
+/// Default backup interval. Authorities are prepared hours before they sign, so each backup contains those that are
+/// active until the next one.
 const BACKUP_EVERY: Duration = Duration::from_secs(3600);
-/// More often would be a copy of everything all the time.
+/// A shorter interval would keep the server copying its data continuously.
 const BACKUP_EVERY_MIN: Duration = Duration::from_secs(10);
-/// Backups that stay, when nobody says.
+/// Default number of backups to keep.
 const BACKUPS_KEPT: usize = 48;
-/// `iss` is in every token; a longer one is refused.
+/// Maximum length of `iss`, which is in every token.
 const ISSUER_MAX: usize = 512;
 
-/// A configuration that can be run.
+/// A validated server configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The trust domain that this cluster speaks for.
     pub trust_domain: TrustDomain,
-    /// What operators call this server.
+    /// The server's display name.
     pub name: String,
-    /// Where replicated state lives.
+    /// Directory for the replicated state.
     pub data_dir: PathBuf,
-    /// Where the server's own keys live, outside `data_dir`.
+    /// Directory for the server's own keys, outside `data_dir`.
     pub keys_dir: PathBuf,
-    /// Where detection rules of the site are.
+    /// Directory of custom detection rules.
     pub detections_dir: Option<PathBuf>,
     pub listen: ListenConfig,
     pub limits: Limits,
-    /// Where services outside read how to verify tokens.
+    /// OpenID discovery for external token verifiers.
     pub openid: Option<OpenIdListener>,
-    /// Where the key-encryption key comes from.
     pub kek: KekSource,
-    /// Lifetimes that were asked for; they fit together.
+    /// The configured TTLs, checked for consistency.
     pub ttl: RequestedTtls,
-    /// Hybrid signatures, where the file says.
+    /// The hybrid signature mode, if configured.
     pub pq: Option<PqMode>,
-    /// `iss` of JWT-SVIDs, where the file says.
+    /// `iss` of JWT-SVIDs, if configured.
     pub jwt_issuer: Option<String>,
-    /// Whether a new cluster is marked as made for development.
+    /// Whether a new cluster is marked as a development cluster.
     pub development: bool,
-    /// How to join a cluster instead of making one.
+    /// Join an existing cluster instead of creating one.
     pub join: Option<JoinConfig>,
     /// Where the trust bundle is published.
     pub publication: BundlePublication,
-    /// Where the audit log is copied to.
+    /// Audit log sinks.
     pub sinks: Vec<SinkConfig>,
-    /// The authority above the cluster's own.
     pub upstream: UpstreamConfig,
-    /// Backups that this server makes by itself.
+    /// Automatic backups.
     pub backup: Option<BackupConfig>,
-    /// How nodes attest, besides join tokens.
+    /// Node attestation methods other than join tokens.
     pub attestation: AttestationSettings,
-    /// How people sign in.
     pub sign_in: SignInSettings,
-    /// Other trust domains.
     pub federation: FederationSettings,
-    /// What the servers do in a Kubernetes cluster.
     pub kubernetes: Option<KubernetesSettings>,
     /// Log entries between two snapshots.
     pub snapshot_entries: u64,
@@ -110,7 +101,6 @@ pub struct Config {
     pub raft_timing: RaftTiming,
     /// Filter of log messages.
     pub log_level: String,
-    /// How log messages are written.
     pub log_format: LogFormat,
 }
 
@@ -124,13 +114,12 @@ pub struct ListenConfig {
     pub peer: Address,
     /// How other servers reach it; `None`: as it is bound.
     pub advertise_peer: Option<Address>,
-    /// Private Unix socket.
     pub admin_socket: PathBuf,
     /// Probes, metrics and the status page.
     pub http: Option<Address>,
-    /// Who sees the status page.
+    /// Who may view the status page.
     pub status_page: StatusPageAudience,
-    /// How much of the audit log everybody sees.
+    /// How much of the audit log is public.
     pub audit_tiles: ServedTiles,
 }
 
@@ -144,35 +133,34 @@ pub struct JoinConfig {
     pub pin: [u8; 32],
 }
 
-/// Where the token of a joining server is.
+/// The source of a joining server's token.
 #[derive(Debug, Clone)]
 pub enum JoinSecret {
     /// The token itself.
     Value(SecretBytes),
     File(PathBuf),
-    /// The file has the token of the Kubernetes pod that the server runs in.
+    /// A file with the token of the Kubernetes pod that the server runs in.
     PodToken(PathBuf),
 }
 
-/// What is said of an authority above the cluster's own.
+/// The configured upstream authority.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum UpstreamConfig {
     /// The configuration does not mention an upstream authority.
     #[default]
     Unset,
-    /// There is none any more.
+    /// A previous upstream authority is disabled.
     Disabled,
     Disk(DiskAuthorityFiles),
 }
 
 impl Config {
-    /// Verifies the pods that want to become servers, if any may.
+    /// Returns the verifier for pods that ask to become servers, if that is enabled.
     #[must_use]
     pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
         self.kubernetes.as_ref()?.server_pod_verifier(host)
     }
 
-    /// The authority above the cluster's own.
     #[must_use]
     pub fn upstream(&self, host: &Host) -> UpstreamSetting {
         match &self.upstream {
@@ -186,36 +174,34 @@ impl Config {
     }
 }
 
-/// What the command line is told about signing in, besides who the identity provider is.
+/// Sign-in settings sent to the CLI along with the identity provider.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SignInSettings {
-    /// What the provider is asked for; none: what it offers.
+    /// Scopes to request, or `None` to use those that the provider supports.
     pub scopes: Option<Vec<String>>,
-    /// Port that a browser comes back to; 0: any.
+    /// Local port for the browser redirect, or 0 for any.
     pub callback_port: u16,
 }
 
-/// Backups that a server makes by itself.
+/// Settings for automatic backups.
 #[derive(Debug, Clone)]
 pub struct BackupConfig {
-    /// Where the files go.
     pub dir: PathBuf,
-    /// Time between two of them.
     pub interval: Duration,
     /// Number of backups to keep.
     pub keep_count: usize,
-    /// Whom they are encrypted for.
+    /// Recipients that backups are encrypted for.
     pub recipients: Vec<AgeRecipient>,
 }
 
-/// Gives the value of an environment variable.
+/// Looks up an environment variable.
 pub type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl RawConfig {
-    /// Checks every value.
+    /// Validates every value.
     ///
     /// # Errors
-    /// All faults together.
+    /// Returns all errors together.
     pub fn check(&self, environment: EnvLookup<'_>) -> Result<Config, ConfigErrors> {
         let mut faults = ConfigFaultCollector::default();
         let trust_domain = faults.ok_or_add(
@@ -333,7 +319,7 @@ impl RawConfig {
             ("listen.advertise_api", &raw.api, &raw.advertise_api),
             ("listen.advertise_peer", &raw.peer, &raw.advertise_peer),
         ] {
-            // A wildcard is where one listens, never where one can be reached.
+            // A wildcard address can be bound, but not dialled.
             let is_wildcard =
                 |own: &String| own.starts_with("0.0.0.0:") || own.starts_with("[::]:");
             if own.as_ref().is_none_or(is_wildcard) && advertised.is_none() {
@@ -440,10 +426,10 @@ impl RawConfig {
     }
 }
 
-/// Whether tokens may name this issuer.
+/// Validates a JWT issuer.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if it is empty, too long, or contains control characters.
 pub fn check_issuer(issuer: &str) -> Result<(), String> {
     if issuer.is_empty() || issuer.len() > ISSUER_MAX || issuer.contains(char::is_control) {
         return Err(format!("is not a text of 1 to {ISSUER_MAX} bytes"));

@@ -1,19 +1,19 @@
-//! What is wrong with a configuration, all of it at once.
+//! Collects all validation errors of a configuration.
 
 use std::fmt;
 
 use thiserror::Error;
 
-/// One thing that is wrong.
+/// A validation error for one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigFault {
     /// The key, such as `listen.api`.
     pub key: &'static str,
-    /// What is wrong with it, and what would be right.
+    /// The problem, and what a valid value looks like.
     pub problem: String,
 }
 
-/// Everything that is wrong with a configuration.
+/// All validation errors of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub struct ConfigErrors(pub Vec<ConfigFault>);
 

@@ -1,9 +1,7 @@
-//! `[audit]`: where the audit log is copied to.
+//! The `[audit]` section: sinks to which the audit log is exported.
 //!
-//! Always: no two sinks have the same name, by which their cursors are kept and the servers of a cluster know them; what
-//! leaves this machine is encrypted.
-//!
-//! Not here: how leaves get there (`mintmark_audit::sink`).
+//! Sink names are unique, because they key the cursors and identify a sink across the cluster. Data sent to another
+//! host is encrypted.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -40,7 +38,7 @@ pub struct RawSinkFile {
     pub path: PathBuf,
     /// Only leaves of these actions; default: all.
     pub actions: Vec<String>,
-    /// No leaves of these.
+    /// Excludes leaves of these actions.
     pub except_actions: Vec<String>,
     /// Replaces SPIFFE IDs by commitments.
     pub hide_spiffe_ids: bool,
@@ -52,11 +50,11 @@ pub struct RawSinkFile {
 pub struct RawSinkSyslog {
     /// `host:port`.
     pub address: String,
-    /// PEM: who vouches for the receiver.
+    /// PEM file of the CA that signed the receiver's certificate.
     pub ca: PathBuf,
     /// Name in its certificate; default: the host.
     pub name: Option<String>,
-    /// What this server shows: `svid` or `none`; default `svid`.
+    /// The client certificate to present: `svid` or `none`; default `svid`.
     pub certificate: Option<String>,
     /// As for a file.
     pub actions: Vec<String>,
@@ -72,7 +70,7 @@ pub struct RawSinkSyslog {
 pub struct RawSinkHttp {
     /// `https://…`
     pub url: String,
-    /// PEM: who vouches for the receiver.
+    /// PEM file of the CA that signed the receiver's certificate.
     pub ca: Option<PathBuf>,
     /// File with the key that bodies are signed with.
     pub hmac_key_file: Option<PathBuf>,
@@ -94,7 +92,7 @@ pub struct RawSinkHttp {
 pub struct RawSinkOtlp {
     /// `https://…/v1/logs`
     pub url: String,
-    /// PEM: who vouches for the receiver.
+    /// PEM file of the CA that signed the receiver's certificate.
     pub ca: Option<PathBuf>,
     /// File with headers to send.
     pub headers_file: Option<PathBuf>,
@@ -106,36 +104,34 @@ pub struct RawSinkOtlp {
     pub hide_spiffe_ids: bool,
 }
 
-/// A copy of the audit log.
+/// A validated audit sink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkConfig {
     pub target: SinkTarget,
-    /// Which leaves.
+    /// Selects the leaves to export.
     pub actions: ActionFilter,
     /// Whether SPIFFE IDs are replaced by commitments.
     pub hides_spiffe_ids: bool,
 }
 
-/// Where a copy is.
+/// The destination of a sink.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SinkTarget {
-    /// A JSON-lines file; its cursor lies beside it.
+    /// A JSON-lines file. Its cursor is stored beside it.
     File(PathBuf),
     /// A receiver of syslog.
     Syslog {
-        /// Where it listens.
         address: Address,
         /// The name in its certificate.
         name: ServerName<'static>,
-        /// Who vouches for it.
+        /// The CA that signed its certificate.
         ca: PathBuf,
-        /// Whether this server shows its SVID.
+        /// Whether this server presents its SVID as a client certificate.
         presents_svid: bool,
     },
     /// A receiver of JSON over HTTP.
     Http {
         endpoint: WebEndpoint,
-        /// How leaves are put together.
         format: BodyFormat,
         /// File with the key that signs each request.
         hmac_key_file: Option<PathBuf>,
@@ -145,7 +141,7 @@ pub enum SinkTarget {
 }
 
 impl SinkTarget {
-    /// What it is called in logs, metrics and by other servers.
+    /// Returns the sink's name, as used in logs, in metrics and between servers.
     #[must_use]
     pub fn name(&self) -> String {
         match self {
@@ -156,8 +152,8 @@ impl SinkTarget {
         }
     }
 
-    /// Files that have to be there before anything can be sent, and which of them nobody else may read. Credentials of
-    /// systemd are there only for the server.
+    /// Returns the files that must exist before anything can be sent, and whether each is secret. systemd credentials
+    /// are visible only to the server.
     #[must_use]
     pub fn required_files(&self) -> Vec<(&Path, bool)> {
         let (ca, secrets) = match self {
@@ -182,7 +178,7 @@ impl SinkTarget {
     }
 }
 
-/// What is known of a kind of sink: its keys, for faults.
+/// The configuration keys of a kind of sink, for error messages.
 struct SinkKeys {
     place: &'static str,
     actions: &'static str,
@@ -293,7 +289,7 @@ impl SinkConfigReader {
     }
 }
 
-/// Whether this may be an action, or the beginning of some with a star.
+/// Returns true if `text` is a well-formed action name, optionally ending in `*`.
 #[must_use]
 pub fn is_action_pattern(text: &str) -> bool {
     let name = text.strip_suffix('*').unwrap_or(text);
@@ -372,7 +368,7 @@ impl RawSinkHttp {
     }
 }
 
-/// An address with its files, and under which keys they stand.
+/// Validates a URL and its files, reporting errors under the given keys.
 fn endpoint(
     url: &str,
     ca: Option<&Path>,

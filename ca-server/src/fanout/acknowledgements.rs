@@ -1,9 +1,7 @@
-//! What agents serve, and with which SVID they were seen, on its way into the log.
+//! Batches agents' acknowledgements, and the SVIDs that they present, into log commands.
 //!
-//! Always: acknowledgements are gathered and go into one command a second at most; only what raises a
-//! record is sent. Memory is one record for each agent that said something since the last command.
-//!
-//! Not here: what follows from an acknowledgement (`state::acknowledgements`).
+//! At most one command is proposed per second, containing only changes to agent records. Memory use is one record per
+//! agent that has reported since the last command.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,23 +18,23 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
 use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_WITHDRAWALS, State, StatePosition};
 
-/// The shortest time between two commands.
+/// Minimum interval between commands.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// Acknowledgements in one command.
+/// Maximum acknowledgements per command.
 const COMMAND_MAX: usize = 2_000;
-/// The longest version that is kept; it comes from the agent.
+/// Maximum stored length of the version that an agent reports.
 const VERSION_MAX: usize = 64;
-/// The longest name of a machine that is kept; it comes from the agent too.
+/// Maximum stored length of the host name that an agent reports.
 const HOST_MAX: usize = 128;
 /// Length of a pin of the trust-domain key.
 const PIN_LENGTH: usize = 32;
 
-/// What an agent with a push stream says.
+/// The acknowledgement of an agent with a push stream.
 #[derive(Debug, Clone, Copy)]
 pub struct ServedVersion {
     /// The bundle that it serves.
     pub bundle_sequence: u64,
-    /// Whatever was tainted up to here, it holds no SVID of it any more; `None` when it may.
+    /// The agent holds no SVID of any authority tainted up to this position. `None` if it still may.
     pub taint_cleared_up_to: Option<StatePosition>,
 }
 
@@ -44,16 +42,16 @@ pub struct ServedVersion {
 #[derive(Debug, Clone, Default)]
 pub struct AcknowledgementQueue(Arc<Mutex<PendingAcknowledgements>>);
 
-/// What is not in the log yet.
+/// Acknowledgements that are not in the log yet.
 #[derive(Debug, Default)]
 struct PendingAcknowledgements {
     bundles: BTreeMap<SpiffeId, Acknowledgement>,
-    /// Serial numbers of pending SVIDs that agents were seen with.
+    /// Serial numbers of pending SVIDs that agents have presented.
     serials: BTreeMap<SpiffeId, Vec<u8>>,
 }
 
 impl AcknowledgementQueue {
-    /// An empty collection, and the task that proposes it.
+    /// Creates the queue and starts the task that flushes it.
     #[must_use]
     pub fn start(consensus: Consensus, node_id: u64, tasks: &Tasks) -> Self {
         let acknowledgements = Self::default();
@@ -64,7 +62,7 @@ impl AcknowledgementQueue {
         acknowledgements
     }
 
-    /// An agent with a push stream says what it serves.
+    /// Records an acknowledgement from a push stream.
     pub fn record_from_stream(&self, agent: &SpiffeId, served: ServedVersion, begin: &Begin) {
         self.put(
             agent,
@@ -82,7 +80,7 @@ impl AcknowledgementQueue {
         );
     }
 
-    /// A polling agent was given the bundle of this sequence.
+    /// Records that a polling agent was sent the bundle with this sequence.
     pub fn record_bundle_polled(&self, agent: &SpiffeId, sequence: u64) {
         self.put(
             agent,
@@ -93,7 +91,7 @@ impl AcknowledgementQueue {
         );
     }
 
-    /// An agent says which bundle it serves.
+    /// Records the bundle that an agent reports serving.
     pub fn record_bundle_reported(&self, agent: &SpiffeId, sequence: u64) {
         self.put(
             agent,
@@ -105,7 +103,7 @@ impl AcknowledgementQueue {
         );
     }
 
-    /// An agent was seen with its pending SVID: the one before must not count for long.
+    /// Records that an agent presented its pending SVID, so that the previous one is invalidated soon.
     pub fn record_svid_in_use(&self, agent: &SpiffeId, serial: &Serial) {
         let serial = serial.as_bytes().to_vec();
         self.lock().serials.insert(agent.clone(), serial);
@@ -133,7 +131,7 @@ impl AcknowledgementQueue {
         }
     }
 
-    /// Takes what would change a record.
+    /// Takes the next batch of acknowledgements that change a record.
     fn take(&self, consensus: &Consensus) -> PendingAcknowledgements {
         let mut waiting = self.lock();
         consensus.read(|state| waiting.retain(state));
@@ -143,9 +141,9 @@ impl AcknowledgementQueue {
         }
     }
 
-    /// Keeps what could not be proposed, unless the agent said something newer meanwhile. A poll
-    /// that may have been recorded is not kept: told twice, it would pass for two, and the second
-    /// poll is what says that the answer to the first arrived.
+    /// Requeues a batch that could not be proposed, unless the agent has sent something newer. A poll that may have
+    /// been recorded is dropped: recording it twice would count as a second poll, which confirms receipt of the first
+    /// response.
     fn put_back(&self, gathered: PendingAcknowledgements, recorded: bool) {
         let mut waiting = self.lock();
         let kept = gathered
@@ -161,15 +159,15 @@ impl AcknowledgementQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, PendingAcknowledgements> {
-        // Every critical section leaves the maps whole.
+        // No critical section leaves the maps inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl PendingAcknowledgements {
-    /// Forgets what would change nothing.
+    /// Drops acknowledgements that would change nothing.
     fn retain(&mut self, state: &State) {
-        // Before anything is tainted, agents have nothing to replace; and an older format does not know it.
+        // Agents have nothing to replace until an authority is tainted, and older formats lack the field.
         let last_taint = state.latest_taint_log_index();
         self.bundles.retain(|agent, new| {
             state.agent_record(agent).is_some_and(|node| {
@@ -217,20 +215,20 @@ impl PendingAcknowledgements {
     }
 }
 
-/// What an agent says its machine is called.
+/// Returns the sanitized host name that an agent reports.
 #[must_use]
 pub fn host_name(begin: &Begin) -> String {
     short(&begin.host, HOST_MAX)
 }
 
-/// What an agent says of itself, as it is kept. Every server takes as many bytes.
+/// Truncates agent-supplied text, identically on every server, and strips control characters.
 fn short(text: &str, length_max: usize) -> String {
     let end = text.floor_char_boundary(length_max);
     let shown = text.get(..end).unwrap_or_default().chars();
     shown.filter(|shown| !shown.is_control()).collect()
 }
 
-/// Takes at most `count` out of a map, and leaves the rest.
+/// Removes and returns the first `count` items of a map.
 fn first<V>(map: &mut BTreeMap<SpiffeId, V>, count: usize) -> BTreeMap<SpiffeId, V> {
     let mut taken = std::mem::take(map);
     if let Some(first_left) = taken.keys().nth(count).cloned() {

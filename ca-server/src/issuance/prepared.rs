@@ -1,9 +1,7 @@
-//! What is to be signed, complete to the last byte, before anybody has agreed to it.
+//! SVIDs that are fully encoded, but not yet committed or signed.
 //!
-//! Always: the subject comes from replicated state and the key from a verified proof of possession; the
-//! intent holds the hash of exactly the bytes that will be signed; nothing here can sign.
-//!
-//! Not here: agreement (`batch`), signing (`release`).
+//! The subject comes from replicated state, and the key from a verified proof of possession. The intent holds the hash
+//! of exactly the bytes to be signed. This module cannot sign.
 
 use std::sync::Arc;
 
@@ -24,23 +22,23 @@ use super::subject::{POD_SVID_TTL_MIN, ResolvedSubject};
 /// Version of the certificate and token profiles, recorded with every SVID.
 pub const PROFILE_VERSION: u32 = 1;
 
-/// Something that is ready to be agreed on.
+/// An SVID that is ready to be proposed.
 pub trait PreparedSvid: Send + 'static {
-    /// What replicated state decides.
+    /// Returns the intent that the replicated state accepts or rejects.
     fn intent(&self) -> &Intent;
 }
 
-/// The authority that is going to sign.
+/// The authority that will sign.
 #[derive(Debug, Clone)]
 pub struct IssuingAuthority {
     pub authority_id: String,
-    /// Its key, open.
+    /// Its unsealed key.
     pub key: Arc<AuthorityKey>,
-    /// The certificates between an SVID and the root, where the authority is not the root itself.
+    /// The certificates between an SVID and the root. Empty if the authority is the root.
     pub intermediates: Vec<Vec<u8>>,
 }
 
-/// An X.509-SVID that nobody has agreed to yet.
+/// An X.509-SVID that is not committed yet.
 #[derive(Debug)]
 pub struct PreparedX509 {
     pub(super) intent: Intent,
@@ -60,10 +58,10 @@ impl PreparedSvid for PreparedX509 {
 }
 
 impl PreparedX509 {
-    /// Builds the certificate for `resolved` and the key that `csr` proved.
+    /// Builds the certificate for `resolved` and the key in `csr`.
     ///
     /// # Errors
-    /// When the profile does not allow it, or the authority leaves a pod too little time.
+    /// Fails if it violates the certificate profile, or the authority expires too soon for a pod.
     pub(super) fn build(
         resolved: &ResolvedSubject,
         csr: &VerifiedCsr,
@@ -71,7 +69,7 @@ impl PreparedX509 {
         authority: &CaCertificate,
         serial: Serial,
     ) -> Result<Self, IssueError> {
-        // A clock that is a little behind may be older than an authority that had to be replaced at once.
+        // With a slightly slow clock, the validity could start before that of an authority that was just created.
         let validity = resolved.validity.intersection(authority.validity());
         // Otherwise it would be logged and signed at every retry, and Kubernetes would refuse it each time.
         let is_for_pod = matches!(resolved.subject, intent::Subject::Pod(_));
@@ -118,7 +116,7 @@ impl PreparedX509 {
     }
 }
 
-/// A JWT-SVID that nobody has agreed to yet.
+/// A JWT-SVID that is not committed yet.
 #[derive(Debug)]
 pub struct PreparedJwt {
     pub(super) intent: Intent,
@@ -138,7 +136,7 @@ impl PreparedJwt {
     /// Builds the token for `resolved` with these claims.
     ///
     /// # Errors
-    /// When the claims make no token.
+    /// Fails if the claims are invalid.
     pub(super) fn build(
         resolved: &ResolvedSubject,
         claims: JwtClaims,

@@ -1,11 +1,14 @@
-//! The signature, and everything that must still be true when it is made.
+//! Signs committed SVIDs. Only a [`Committed`] can be signed, and only once.
 //!
-//! Always: only a [`Committed`] is signed, once. Before that this server looks again: nobody denied the
-//! subject and nothing tainted the authority since, the quorum was in touch within [`QUORUM_CONTACT_AGE_MAX`], the
-//! acceptance is younger than [`ACCEPTED_INTENT_AGE_MAX`], and its clock is near the voters'. After that it reads the result
-//! as a relying party would, and compares it with what was agreed; what fails is not released.
+//! Before signing, the server checks that:
 //!
-//! Not here: agreement (`batch`).
+//! - the subject has not been denied, nor the authority tainted, since the commit;
+//! - it had contact with a quorum within [`QUORUM_CONTACT_AGE_MAX`];
+//! - the intent was accepted within [`ACCEPTED_INTENT_AGE_MAX`];
+//! - its clock is close to the voters'.
+//!
+//! After signing, it verifies the SVID as a relying party would and compares it with the intent. An SVID that fails is
+//! not released.
 
 use std::time::Duration;
 
@@ -27,67 +30,58 @@ use super::batch::{Committed, LeafPosition};
 use super::prepared::{PreparedJwt, PreparedSvid, PreparedX509};
 use crate::state::State;
 
-/// How long ago the quorum may have answered.
+/// Maximum time since the last contact with a quorum.
 pub const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
-/// How old an acceptance may be when it is signed.
+/// Maximum time between accepting an intent and signing it.
 pub const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Why something that was committed is not released. The leaf stays, without an SVID.
+/// The reason that a committed SVID was not released. Its audit event remains.
 #[derive(Debug, Clone, Error)]
 pub enum ReleaseError {
-    /// The quorum has not answered lately.
     #[error("the quorum has not answered for {}", .0.map_or_else(|| "long".to_owned(), |age| format!("{} ms", age.as_millis())))]
     NoRecentQuorumContact(Option<Duration>),
-    /// Too much time passed since the acceptance.
     #[error("{} ms passed since the intent was accepted", .0.as_millis())]
     AcceptedIntentTooOld(Duration),
-    /// This server's clock is wrong.
     #[error("this server's clock is {0}, so it does not sign")]
     ClockSkew(ClockOffset),
-    /// Nothing is known of this server's clock.
     #[error("this server's clock is not compared with the voters' yet, so it does not sign")]
     ClockUnknown,
-    /// The subject or the authority is no longer good.
+    /// The subject was denied, or the authority can no longer sign.
     #[error("{0}")]
     DeniedAfterCommit(&'static str),
-    /// The key refused to sign.
     #[error("the authority's key does not sign: {0}")]
     Sign(String),
-    /// The signed SVID is not what was agreed on, or does not verify.
+    /// The signed SVID differs from the intent or does not verify.
     #[error("the signed SVID does not pass verification: {0}")]
     SelfCheck(String),
 }
 
-/// A certificate that may leave this server.
+/// A signed and verified X.509-SVID.
 #[derive(Debug, Clone)]
 pub struct SignedX509 {
     /// DER, leaf first.
     pub chain: Vec<Vec<u8>>,
     pub spiffe_id: SpiffeId,
     pub serial: Serial,
-    /// From when until when it is valid.
     pub validity: Validity,
-    /// Who signed it.
     pub authority_id: String,
     /// `hint` of its entry.
     pub hint: String,
-    /// Its place in the audit log.
+    /// Its position in the audit log.
     pub leaf: LeafPosition,
 }
 
-/// A token that may leave this server.
+/// A signed and verified JWT-SVID.
 #[derive(Clone)]
 pub struct SignedJwt {
     /// Compact JWS.
     pub token: String,
     pub spiffe_id: SpiffeId,
-    /// When it was made.
     pub issued_at: Timestamp,
-    /// When it expires.
     pub expires_at: Timestamp,
     /// `hint` of its entry.
     pub hint: String,
-    /// Its place in the audit log.
+    /// Its position in the audit log.
     pub leaf: LeafPosition,
 }
 
@@ -100,23 +94,21 @@ impl std::fmt::Debug for SignedJwt {
     }
 }
 
-/// Age of the quorum's last answer and state of the clock, checked before signing.
+/// The quorum age and clock state, checked before signing.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumStatus {
-    /// How long ago the quorum answered; `None`: it never did.
+    /// `None` if there has been no contact with a quorum.
     pub time_since_quorum: Option<Duration>,
-    /// This server's clock beside the voters'.
     pub clock: ClockState,
     /// Monotonic time of this check.
     pub monotonic_now: BootInstant,
-    /// What this server's clock shows.
     pub wall_clock_now: Timestamp,
 }
 
-/// Whether what is committed may still be signed.
+/// Checks that a committed SVID may still be signed.
 ///
 /// # Errors
-/// The first reason why not.
+/// Returns the first check that fails.
 pub fn check_still_allowed<P: PreparedSvid>(
     committed: &Committed<P>,
     state: &State,
@@ -151,7 +143,7 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
     let Some(authority) = state.authority(&intent.authority_id) else {
         return denied("the authority is gone");
     };
-    // An authority that was replaced a moment ago may still sign what was accepted before.
+    // An authority that was just replaced may still sign intents accepted earlier.
     let signs = matches!(
         authority.state(),
         AuthorityState::Active | AuthorityState::Old
@@ -214,10 +206,10 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
     Ok(())
 }
 
-/// Signs a certificate and reads it back as a relying party.
+/// Signs a certificate and verifies it as a relying party would.
 ///
 /// # Errors
-/// When the key does not sign, or the result is not what was agreed on.
+/// Fails if signing fails or the result differs from the intent.
 pub fn sign_x509(
     committed: Committed<PreparedX509>,
     verifier: &mut X509SvidVerifier<'_>,
@@ -260,10 +252,10 @@ pub fn sign_x509(
     })
 }
 
-/// Signs a token and reads it back as a relying party.
+/// Signs a token and verifies it as a relying party would.
 ///
 /// # Errors
-/// When the key does not sign, or the result is not what was agreed on.
+/// Fails if signing fails or the result differs from the intent.
 pub fn sign_jwt(
     committed: Committed<PreparedJwt>,
     verifier: &mut X509SvidVerifier<'_>,

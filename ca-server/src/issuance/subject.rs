@@ -1,10 +1,9 @@
-//! Whom an SVID is for: resolved from replicated state, never from the request.
+//! Resolves an SVID's subject from replicated state, never from the request. `apply()` decides whether the subject may
+//! have an SVID.
 //!
-//! Always: a request names an entry, an agent or a server by its key in the state; name, lifetime and
-//! DNS names are read there, at one revision, which the intent carries. Only an administrator's mint
-//! names its SPIFFE ID itself, and its intent says so.
-//!
-//! Not here: whether the subject may have an SVID, which `apply()` decides.
+//! A request refers to an entry, agent or server by its key in the state. The SPIFFE ID, TTL and DNS names are read
+//! there at one revision, which the intent records. Only an administrator's mint supplies its own SPIFFE ID, and its
+//! intent is marked accordingly.
 
 use std::time::Duration;
 
@@ -22,16 +21,16 @@ use crate::state::{
     DELEGATED_TOKEN_TTL_MAX, EXCHANGED_SVID_TTL_MAX, OPERATOR_SVID_TTL, ScheduledPod, State,
 };
 
-/// Kubernetes accepts no certificate of a pod that lives for less, the time before its issue included.
+/// The minimum validity that Kubernetes accepts for a pod certificate, including the backdating.
 pub const POD_SVID_TTL_MIN: Duration = Duration::from_hours(1);
 
-/// What a request names.
+/// The subject that a request refers to.
 #[derive(Debug, Clone)]
 pub enum SvidSubject {
-    /// A registration entry, asked for by an agent.
+    /// A registration entry, requested by an agent.
     Entry {
         id: EntryId,
-        /// The revision that the agent has seen, where its protocol says.
+        /// The revision that the agent has seen, if its protocol reports one.
         revision: Option<u64>,
         agent: SpiffeId,
         /// The person for whom the workload wants to act.
@@ -39,7 +38,7 @@ pub enum SvidSubject {
     },
     Agent {
         id: SpiffeId,
-        /// Serial number of the SVID it came with; `None` at attestation and resume.
+        /// Serial number of the SVID that the agent presented. `None` for attestation and resumption.
         presented_serial: Option<Serial>,
     },
     /// This server's API identity.
@@ -47,24 +46,23 @@ pub enum SvidSubject {
     /// An operator who is signed in.
     Operator {
         id: OperatorId,
-        /// When what was shown ends. Others may be signed in under the same id for longer.
+        /// Expiry of the presented credential. Other sessions with the same ID may last longer.
         session_expires_at: Timestamp,
     },
-    /// Whoever showed a token of another issuer, which was exchanged a moment ago.
+    /// The holder of a third-party token that was just exchanged.
     ExchangedToken {
-        /// Of the token.
         token_sha256: [u8; 32],
     },
-    /// A pod whose kubelet asks, as Kubernetes knows it.
+    /// A pod as Kubernetes reports it, requested by its kubelet.
     Pod {
         pod: ScheduledPod,
-        /// The longest life that the pod accepts.
+        /// The maximum TTL that the pod accepts.
         ttl_max: Duration,
     },
-    /// Whatever an administrator says.
+    /// An identity specified by an administrator.
     Mint {
         spiffe_id: SpiffeId,
-        /// The lifetime, where it is not the default.
+        /// Overrides the default TTL.
         ttl: Option<Duration>,
         dns_names: Vec<String>,
     },
@@ -77,17 +75,17 @@ pub enum SvidForm {
     Jwt,
 }
 
-/// A subject with everything that an SVID says of it.
+/// A subject with all the fields of its SVID.
 #[derive(Debug, Clone)]
 pub struct ResolvedSubject {
     pub spiffe_id: SpiffeId,
-    /// From when until when, before the authority's own end is considered.
+    /// The validity, before it is capped at the authority's expiry.
     pub validity: Validity,
     /// DNS names of the certificate.
     pub dns_names: Vec<String>,
-    /// As the intent names it.
+    /// The subject as recorded in the intent.
     pub subject: intent::Subject,
-    /// Who asks, for entries.
+    /// The requesting agent, for entry subjects.
     pub requesting_agent: String,
     /// The person for whom the subject acts, who is the subject of the token.
     pub on_behalf_of: Option<SpiffeId>,
@@ -98,10 +96,10 @@ pub struct ResolvedSubject {
 }
 
 impl SvidSubject {
-    /// Looks the subject up.
+    /// Looks up the subject in the state.
     ///
     /// # Errors
-    /// When it is not there.
+    /// Fails if it does not exist.
     pub fn resolve(
         &self,
         state: &State,
@@ -214,14 +212,14 @@ impl ResolvedSubject {
         ))
     }
 
-    /// What stands in an entry that no agent serves. Nobody keeps its tokens to show them again, so each has a name.
+    /// Resolves an entry that no agent serves. Its tokens are never cached for reuse, so each gets a `jti`.
     fn without_agent(
         entry: &RegistrationEntry,
         subject: intent::Subject,
         validity: Validity,
         now: Timestamp,
     ) -> Self {
-        // An entry that has ended is refused by `apply()`, which leaves a leaf.
+        // `apply()` rejects an expired entry, which records an audit event.
         let end = entry.expires_at.filter(|end| now < *end);
         let validity = end.map_or(validity, |end| validity.capped_at(end.floor_to_second()));
         Self {
@@ -256,7 +254,7 @@ impl ResolvedSubject {
         Ok(resolved)
     }
 
-    /// What stands in an entry; an SVID does not outlive it.
+    /// Resolves an entry. The SVID does not outlive it.
     fn of_entry(
         entry: &RegistrationEntry,
         agent: &SpiffeId,
@@ -275,11 +273,11 @@ impl ResolvedSubject {
         }
     }
 
-    /// The same for a token that says for whom the workload acts. Each has a name, because nobody keeps it.
+    /// Turns the subject into that of a delegated token. These are never cached, so each gets a `jti`.
     fn acting_for(self, person: &SpiffeId, state: &State, now: Timestamp) -> Self {
         let latest = now.saturating_add(DELEGATED_TOKEN_TTL_MAX);
         let operator = person.operator().and_then(|id| state.operator(&id));
-        // Nobody acts for a person who is not signed in: `apply()` refuses that, which leaves a leaf.
+        // `apply()` rejects delegation for a person who is not signed in, which records an audit event.
         let session = operator.map(|operator| operator.session_until);
         let end = session.filter(|end| now < *end).unwrap_or(latest);
         Self {
@@ -290,7 +288,7 @@ impl ResolvedSubject {
         }
     }
 
-    /// The subject of a token, and who acts for it.
+    /// Returns a token's subject, and its actor if it is delegated.
     #[must_use]
     pub fn token_subject_and_actor(&self) -> (SpiffeId, Option<SpiffeId>) {
         let own = self.spiffe_id.clone();
@@ -314,7 +312,7 @@ impl ResolvedSubject {
     }
 }
 
-/// The lifetimes that the cluster's settings give.
+/// Returns the TTLs from the cluster's settings.
 #[must_use]
 pub fn ttl_policy(settings: &Settings) -> TtlPolicy {
     TtlPolicy {

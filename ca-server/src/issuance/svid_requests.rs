@@ -1,9 +1,7 @@
-//! Entry point for SVID requests; applies admission control and rate limits.
+//! Entry point for SVID requests. Applies admission control and rate limits before any cryptography.
 //!
-//! Always: limits come before cryptography, and an agent that asks too often for tokens can still renew its
-//! certificates; what cannot even be asked for fails by itself, and does not spoil the rest of a batch.
-//!
-//! Not here: how an SVID is made (`issuance`), and the wire (`api`).
+//! An agent that exceeds its token limit can still renew its certificates. A malformed item fails alone, without
+//! affecting the rest of its batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,42 +26,37 @@ use super::{IssueError, JwtRequest, SvidIssuer, X509Request};
 use crate::metrics::Metrics;
 use crate::policy::{AgentCaller, Permit};
 
-/// Why an SVID could not be asked for, or was not issued.
+/// A failed SVID request.
 #[derive(Debug, Error)]
 pub enum SvidRequestError {
-    /// The caller asks too often.
     #[error("too many requests; wait {} ms", .0.as_millis())]
     RateLimited(Duration),
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
-    /// More at once than [`SVID_BATCH_MAX`].
+    /// The batch exceeds [`SVID_BATCH_MAX`].
     #[error("the batch is larger than {SVID_BATCH_MAX}")]
     BatchTooLarge,
-    /// The signing request is not acceptable.
     #[error("the certificate signing request is not acceptable")]
     Csr(#[from] CsrError),
-    /// A field does not hold what it must.
     #[error("{field} {problem}")]
     Invalid {
         field: &'static str,
-        /// What is wrong with it.
         problem: String,
     },
-    /// A permit for agents names no agent: a defect.
+    /// Indicates a bug.
     #[error("a permit for agents names no agent")]
     NoAgent,
-    /// It was not issued.
     #[error(transparent)]
     Issue(#[from] IssueError),
 }
 
-/// An entry that an agent wants an SVID for.
+/// The entry for which an agent requests an SVID.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestedEntry<'a> {
     pub entry_id: &'a str,
-    /// The revision that the agent has seen, where its protocol says.
+    /// The revision that the agent has seen, if its protocol reports one.
     pub revision: Option<u64>,
-    /// SPIFFE ID of the person for whom the workload wants to act; empty: it acts for itself.
+    /// SPIFFE ID of the person on whose behalf the workload acts, or empty.
     pub on_behalf_of: &'a str,
 }
 
@@ -91,7 +84,7 @@ impl RequestedEntry<'_> {
     }
 }
 
-/// The way to issuance for all callers of this server, with their rate limits. A clone shares the limits.
+/// Handles all SVID requests on this server. Clones share the rate limits.
 #[derive(Debug, Clone)]
 pub struct SvidRequestHandler {
     issuer: Arc<SvidIssuer>,
@@ -107,7 +100,6 @@ pub struct SvidRequestHandler {
 }
 
 impl SvidRequestHandler {
-    /// Passes requests on to this issuer. No caller has used up anything of its limits.
     #[must_use]
     pub fn new(
         issuer: Arc<SvidIssuer>,
@@ -128,10 +120,10 @@ impl SvidRequestHandler {
         }
     }
 
-    /// Issues X.509-SVIDs by entry for an agent, one outcome for each item, in order.
+    /// Issues X.509-SVIDs for an agent's entries, returning one result per item, in order.
     ///
     /// # Errors
-    /// When the batch is too large, the request is shed, the agent asks too often, or the permit is not an agent's.
+    /// Fails if the batch is too large, the request is shed or rate-limited, or the permit is not an agent's.
     pub async fn issue_x509_by_entry(
         &self,
         permit: Permit,
@@ -182,10 +174,10 @@ impl SvidRequestHandler {
         Ok(failed.into_iter().map(outcome).collect())
     }
 
-    /// Issues one JWT-SVID by entry for an agent.
+    /// Issues one JWT-SVID for an agent's entry.
     ///
     /// # Errors
-    /// When the request is malformed, too frequent, or refused.
+    /// Fails if the request is malformed, rate-limited or rejected.
     pub async fn issue_jwt_by_entry(
         &self,
         permit: Permit,
@@ -198,7 +190,7 @@ impl SvidRequestHandler {
             .admission
             .admit_workload_svids(&agent.id, Urgency::Normal, 1);
         let slot = slot.await?;
-        // Not from what certificates are taken from: tokens never hold up a renewal.
+        // Tokens have their own buckets, so that they never delay a certificate renewal.
         let key = format!("{} {}", agent.id, requested_entry.entry_id);
         let base_rate = self.limits.jwt_svids_per_second;
         self.tokens
@@ -208,10 +200,10 @@ impl SvidRequestHandler {
         self.issue_jwt(permit, subject, audience, Some(slot)).await
     }
 
-    /// Issues an agent its next SVID.
+    /// Renews an agent's SVID.
     ///
     /// # Errors
-    /// When the CSR or the agent is refused.
+    /// Fails if the CSR or the agent is rejected.
     pub async fn renew_agent_svid(
         &self,
         permit: Permit,
@@ -228,10 +220,10 @@ impl SvidRequestHandler {
         self.issue_x509(permit, subject, csr, Some(slot)).await
     }
 
-    /// Issues an SVID to an agent that has just proven who it is.
+    /// Issues an SVID to an agent that has just authenticated.
     ///
     /// # Errors
-    /// When the agent is refused.
+    /// Fails if the agent is rejected.
     pub async fn issue_first_agent_svid(
         &self,
         permit: Permit,
@@ -250,7 +242,7 @@ impl SvidRequestHandler {
     /// Issues an X.509-SVID for an operator, without admission control.
     ///
     /// # Errors
-    /// When it is refused.
+    /// Fails if the request is rejected.
     pub async fn mint_x509(
         &self,
         permit: Permit,
@@ -276,7 +268,7 @@ impl SvidRequestHandler {
     /// Issues a JWT-SVID for an operator, without admission control.
     ///
     /// # Errors
-    /// When the audience is malformed, or it is refused.
+    /// Fails if the audience is malformed or the request is rejected.
     pub async fn mint_jwt(
         &self,
         permit: Permit,
@@ -305,10 +297,10 @@ impl SvidRequestHandler {
         Ok(signed?)
     }
 
-    /// Issues what a token gives that was exchanged: a certificate, and a JWT-SVID for each audience.
+    /// Issues a certificate, and one JWT-SVID per audience, for an exchanged token.
     ///
     /// # Errors
-    /// When an audience is malformed, or anything is refused.
+    /// Fails if an audience is malformed or any SVID is rejected.
     pub async fn issue_for_token_exchange(
         &self,
         permit: Permit,

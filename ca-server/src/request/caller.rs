@@ -1,11 +1,10 @@
 //! Identifies the caller of a request.
 //!
-//! Always: the private Unix socket is the local administrator; over TCP a caller is what its certificate
-//! chain says, if one of the cluster's own authorities signed it that is not revoked now, and what the state knows of it
-//! now. A handshake of an hour ago proves nothing. A chain is verified once for each connection and change of these
-//! authorities, at most once a second if it is refused, and never in the lock on the state.
-//!
-//! Not here: what the caller may do (`policy`).
+//! - A caller on the admin socket is the local administrator.
+//! - Over TCP, the certificate chain must lead to one of the cluster's own authorities that is not currently revoked.
+//!   Rights come from the current state, never from the time of the handshake.
+//! - A chain is verified once per connection and change of authorities, at most once a second if it is rejected, and
+//!   never under the state lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::policy::permit::{CallerRights, operator_key_hash};
 use crate::policy::{Caller, svid_status};
 use crate::state::State;
 
-/// What a connection shows of its peer, by the authorities that the cluster obeyed at that time.
+/// A connection's peer identity, verified against the authorities that the cluster trusted at the time.
 #[derive(Debug, Clone)]
 pub struct ConnectionIdentity {
     trust: Option<Arc<ClusterAuthorities>>,
@@ -36,20 +35,20 @@ enum UnresolvedCaller {
     Svid(Arc<VerifiedX509Svid>, String),
 }
 
-/// What became of a chain, as it is kept for the next request on its connection.
+/// The result of verifying a chain, cached for later requests on its connection.
 struct CachedIdentity {
     trust: Option<Arc<ClusterAuthorities>>,
-    /// It verified once.
+    /// Set if verification succeeded.
     svid: Option<Arc<VerifiedX509Svid>>,
-    /// The last refusal: of which identity, and when. It may pass if a clock was wrong.
+    /// The last rejection and its time. It may be transient if a clock was wrong.
     refused: Option<(Caller, Timestamp)>,
 }
 
-/// How long a refusal is repeated without another check.
+/// How long a rejection is cached.
 const REFUSAL_CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl ConnectionIdentity {
-    /// What a connection shows to a cluster that obeys these.
+    /// Verifies a connection's peer against `trust`.
     #[must_use]
     pub fn from_connection(
         trust: Option<Arc<ClusterAuthorities>>,
@@ -63,8 +62,7 @@ impl ConnectionIdentity {
         }
     }
 
-    /// What was found out at an earlier request on this connection, if verifying again would say the same
-    /// by the same authorities.
+    /// Returns the connection's cached result, if verifying again with the same authorities would give the same one.
     fn earlier(info: Option<&ConnectionInfo>, now: Timestamp) -> Option<Self> {
         let info = info?;
         let known = info.cache.get::<CachedIdentity>()?;
@@ -89,8 +87,8 @@ impl ConnectionIdentity {
         })
     }
 
-    /// Whether the cluster still obeys the same authorities. The list is built again with every change, so a
-    /// revocation is never missed.
+    /// Returns true if the cluster's authorities are unchanged. The list is rebuilt on every change, so a revocation is
+    /// never missed.
     #[must_use]
     pub fn is_current(&self, state: &State) -> bool {
         match (&self.trust, state.cluster_authorities()) {
@@ -109,14 +107,14 @@ impl ConnectionIdentity {
         }
     }
 
-    /// The caller, as the state knows it now.
+    /// Resolves the caller against the current state.
     #[must_use]
     pub fn caller(&self, state: &State, now: Timestamp) -> Caller {
         match &self.unresolved_caller {
             UnresolvedCaller::Caller(caller) => caller.clone(),
             UnresolvedCaller::Svid(svid, source) => {
                 let end = svid.validity.not_after;
-                // Of an agent its standing says so.
+                // An agent's expiry is reported through its standing instead.
                 if now >= end && !svid.spiffe_id.is_agent() {
                     return Caller::with_expired_svid(
                         format!("it expired at {end}"),
@@ -185,7 +183,7 @@ impl UnresolvedCaller {
     }
 }
 
-/// The SVID that a connection shows, if it verifies.
+/// Returns the connection's SVID, if it verifies.
 #[must_use]
 pub fn verified_svid(
     info: Option<&ConnectionInfo>,
@@ -219,7 +217,7 @@ pub fn resolve_caller(
     }
 }
 
-/// What the state knows of a verified SVID.
+/// Looks up the rights of a verified SVID in the state.
 fn standing_of(svid: &VerifiedX509Svid, state: &State, now: Timestamp) -> CallerRights {
     let id = &svid.spiffe_id;
     let mut entries = state.entries_by_spiffe_id(id);

@@ -1,10 +1,7 @@
-//! The caller of a stream.
+//! Authorizes the caller of a stream before every response.
 //!
-//! Always: before every answer the caller is looked at again, in the same look at the state that the
-//! answer is read in: what ended its right to hear more cannot fall between the two. A refusal on which
-//! agents discard their identity is confirmed by a read index first.
-//!
-//! Not here: the first look, which opens the stream (`RequestGuard::permit`).
+//! Authorization and the response use the same read of the state, so a revocation cannot fall between them. A denial
+//! that makes an agent discard its identity is first confirmed with a read index.
 
 use std::sync::Arc;
 
@@ -19,19 +16,19 @@ use super::error::ApiError;
 use crate::policy::{self, AccessDenied, Action, Permit, ScopedState};
 use crate::state::State;
 
-/// Who opened a stream, and what for.
+/// The caller and action of an open stream.
 #[derive(Debug)]
 pub struct StreamCaller {
     connection: Option<ConnectionInfo>,
     action: Action,
-    /// What the connection shows to those who obey the present authorities.
+    /// The connection's identity under the current authorities.
     connection_identity: Option<ConnectionIdentity>,
-    /// What it showed at the last answer, if the cluster obeyed others then.
+    /// Its identity at the last response, if the authorities have changed since.
     before: Option<ConnectionIdentity>,
 }
 
 impl StreamCaller {
-    /// The caller of a request that was permitted this.
+    /// Captures the caller of a request that was authorized for `action`.
     #[must_use]
     pub fn from_request<T>(request: &Request<T>, action: Action) -> Self {
         Self {
@@ -42,10 +39,10 @@ impl StreamCaller {
         }
     }
 
-    /// Reads an answer, if the caller may still have one.
+    /// Builds a response if the caller is still authorized.
     ///
     /// # Errors
-    /// When it may not, or nobody confirms that.
+    /// Fails if it is not, or the denial cannot be confirmed.
     pub async fn read<T: Send>(
         &mut self,
         guard: &RequestGuard,
@@ -55,10 +52,10 @@ impl StreamCaller {
         self.read_permitted(guard, build_response).await
     }
 
-    /// Reads an answer from what the caller still sees.
+    /// Builds a response from the part of the state that the caller may still see.
     ///
     /// # Errors
-    /// As for [`Self::read`].
+    /// See [`Self::read`].
     pub async fn read_as_caller<T: Send>(
         &mut self,
         guard: &RequestGuard,
@@ -103,10 +100,10 @@ impl StreamCaller {
         }
     }
 
-    /// Looks whether the caller may have what was read for it before.
+    /// Checks that the caller may still receive a response that was built earlier.
     ///
     /// # Errors
-    /// As for [`Self::read`].
+    /// See [`Self::read`].
     pub async fn check(&mut self, guard: &RequestGuard) -> Result<(), ApiError> {
         self.read(guard, |_, _| ()).await
     }
@@ -123,8 +120,8 @@ impl StreamCaller {
             .as_ref()
             .filter(|shown| shown.is_current(state));
         let shown = shown.ok_or_else(|| NoAnswer::Trust(state.cluster_authorities()))?;
-        // An agent has to hear that an authority was revoked, even if it signed the agent's own SVID. So it gets
-        // this one update, and comes back with another SVID.
+        // An agent must learn that an authority was revoked, even if it signed the agent's own SVID. So it gets this
+        // one update, and reconnects with another SVID.
         let before = self.before.take();
         let told = before.filter(|_| self.action == Action::Sync);
         let caller = told.as_ref().unwrap_or(shown).caller(state, now);
@@ -132,11 +129,10 @@ impl StreamCaller {
     }
 }
 
-/// Why a look at the state gave no answer.
+/// The reason that a read produced no response.
 enum NoAnswer {
-    /// The connection was not looked at since this changed, which is not done in the lock on the state.
+    /// The authorities changed, so the connection must be verified again outside the state lock.
     Trust(Option<Arc<ClusterAuthorities>>),
-    /// The caller may not have one.
     Denied(AccessDenied),
 }
 

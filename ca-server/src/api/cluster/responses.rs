@@ -1,8 +1,5 @@
-//! Answers about the cluster, made from the state.
-//!
-//! Always: pure; lists are in a stable order and cut at a bound.
-//!
-//! Not here: who may ask.
+//! Pure functions that build the cluster service's responses from the state. Lists have a stable order and a maximum
+//! length.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,55 +21,51 @@ use crate::state::{
     AuthorityKindProgress, NearMatch, ReplacementPhase, State, missing_acknowledgements,
 };
 
-/// Names of parties that an authority waits for.
+/// Maximum number of awaited parties listed for an authority.
 const AWAITED_NAMES_MAX: usize = 1_000;
-/// Selectors of one question: more than any process has.
+/// Maximum selectors per query, more than any process has.
 const SELECTORS_MAX: usize = 1_000;
-/// Entries in one answer, the nearest first.
+/// Maximum entries per response, closest first.
 const MATCHES_MAX: usize = 100;
-/// Selectors that an entry may want beyond those given, and still be near.
+/// Maximum number of missing selectors in a near match.
 const MISSING_SELECTORS_MAX: usize = 4;
-/// Agents named in one answer. An alias may cover every agent there is.
+/// Maximum agents per response. An alias may cover the whole fleet.
 const AGENTS_MAX: usize = 10_000;
-/// What a server says whose clock is wrong.
+/// The clock state of a server with excessive skew.
 const SKEWED: &str = "skewed";
-/// Agents that a status names.
+/// Maximum agents listed in a status.
 const LISTED_AGENTS_MAX: usize = 100;
 
-/// What a server knows of itself alone.
+/// Status information that is local to this server.
 #[derive(Debug)]
 pub(super) struct LocalStatus {
     pub(super) node_id: u64,
     /// Whether its vault is sealed.
     pub(super) sealed: bool,
-    /// Its clock beside the voters'.
     pub(super) clock: ClockState,
-    /// What else it says of itself.
     pub(super) health: wire::Health,
-    /// What the other servers said of themselves last.
+    /// The last health report of each other server.
     pub(super) health_of_others: BTreeMap<u64, wire::Health>,
-    /// What its clock shows.
     pub(super) now: Timestamp,
-    /// Members that answer it, itself included.
+    /// Reachable members, including this one.
     pub(super) reachable_members: BTreeSet<u64>,
     /// Members whose state differs from its own.
     pub(super) diverged_member_count: usize,
-    /// The newest format that every server understands, if all say so.
+    /// The newest format that every server supports, if all have reported it.
     pub(super) common_format_version: Option<u32>,
-    /// The same of each server that says so.
+    /// The newest format of each server that has reported it.
     pub(super) format_by_server: BTreeMap<u64, u32>,
-    /// Why the last backup that was due was not made.
+    /// The reason that the last scheduled backup failed.
     pub(super) backup_problem: String,
     /// Servers of this cluster that run in another epoch.
     pub(super) servers_in_other_epochs: Vec<wire::OtherPart>,
-    /// When it started.
     pub(super) started_at: Timestamp,
-    /// How many files it may have open.
+    /// The open-file limit.
     pub(super) open_files_max: u64,
 }
 
 impl LocalStatus {
-    /// What a server says of itself, if it says anything.
+    /// Returns a server's health report, if there is one.
     fn health_of(&self, node_id: u64) -> Option<wire::Health> {
         if node_id != self.node_id {
             return self.health_of_others.get(&node_id).cloned();
@@ -96,20 +89,20 @@ impl LocalStatus {
         reported.find(|one| one.node_id == node_id).copied()
     }
 
-    /// Whether most of the voters answer, itself included.
+    /// Returns true if a majority of voters is reachable, counting this server.
     fn has_quorum(&self, raft: &RaftStatus) -> bool {
         let there = raft.voters.intersection(&self.reachable_members).count();
         there.saturating_mul(2) > raft.voters.len()
     }
 
-    /// Whether a server that is to issue can. One of an older release does not say what is wrong with it.
+    /// Returns true if a server is reachable and reports nothing that blocks issuance. Older releases report no health.
     fn can_issue(&self, node_id: u64) -> bool {
         let is_well =
             |health: wire::Health| !health.sealed && !health.stale && health.clock != SKEWED;
         self.reachable_members.contains(&node_id) && self.health_of(node_id).is_none_or(is_well)
     }
 
-    /// How many agents have a stream to some server that answers.
+    /// Counts the agents that have a stream to a reachable server.
     fn connected_agents(&self) -> u64 {
         let others = self.health_of_others.iter();
         let there = others.filter(|(node, _)| self.reachable_members.contains(node));
@@ -118,7 +111,6 @@ impl LocalStatus {
     }
 }
 
-/// How one server looks from here.
 fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus) -> wire::Member {
     let node_id = server.node_id;
     let can_issue = local_status.has_quorum(raft) && local_status.can_issue(node_id);
@@ -143,7 +135,6 @@ fn member_status(server: &Server, raft: &RaftStatus, local_status: &LocalStatus)
     }
 }
 
-/// How the cluster looks from here.
 pub(super) fn cluster_status(
     state: &State,
     raft: &RaftStatus,
@@ -162,7 +153,7 @@ pub(super) fn cluster_status(
         leader: raft.leader.unwrap_or(0),
         last_log_index: raft.last_log_index.unwrap_or(0),
         applied_index: raft.applied_log_index.unwrap_or(0),
-        // Only the disk knows.
+        // Not derivable from the state: it needs disk access.
         audit_log: None,
         commit_probe: None,
         epoch: state.epoch(),
@@ -219,7 +210,7 @@ pub(super) fn cluster_status(
     }
 }
 
-/// How the last replacement of authorities stands.
+/// Returns the progress of the last authority replacement.
 pub(super) fn replacement_status(state: &State, now: Timestamp) -> Option<wire::Replacement> {
     let replacement = state.replacement()?;
     let parts = state.replacement_progress(now).into_iter();
@@ -252,7 +243,7 @@ fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
     }
 }
 
-/// Through which entry a member has the log: the leader knows it of all, everybody of itself.
+/// Returns a member's last log index. The leader knows it for all members, and others only for themselves.
 fn matched_index(raft: &RaftStatus, local_status: &LocalStatus, node_id: u64) -> u64 {
     if node_id == local_status.node_id {
         return raft.last_log_index.unwrap_or(0);
@@ -264,7 +255,7 @@ fn matched_index(raft: &RaftStatus, local_status: &LocalStatus, node_id: u64) ->
         .unwrap_or(0)
 }
 
-/// The field's word for a role.
+/// Returns the standard Raft name of a role.
 pub(super) fn role_name(role: RaftRole) -> &'static str {
     match role {
         RaftRole::Learner => "learner",
@@ -275,7 +266,7 @@ pub(super) fn role_name(role: RaftRole) -> &'static str {
     }
 }
 
-/// The authorities, oldest first, and who keeps the next ones from signing.
+/// Lists the authorities, oldest first, and the parties that are blocking activation of the next ones.
 pub(super) fn list_authorities(state: &State, now: Timestamp) -> wire::ListAuthoritiesResponse {
     let all = state.all_authorities().chain(state.foreign_authorities());
     let authorities: Vec<_> = all.cloned().collect();
@@ -296,20 +287,19 @@ pub(super) fn list_authorities(state: &State, now: Timestamp) -> wire::ListAutho
     }
 }
 
-/// What to explain.
+/// A parsed explain request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ExplainQuery {
-    /// The identity that is asked about.
     spiffe_id: Option<SpiffeId>,
-    /// The selectors that somebody has.
+    /// The selectors of the workload in question.
     selectors: Selectors,
 }
 
 impl ExplainQuery {
-    /// Reads a request.
+    /// Parses a request.
     ///
     /// # Errors
-    /// When it asks nothing, or a field is malformed or too long.
+    /// Fails if it is empty, or a field is malformed or too long.
     pub(super) fn from_wire(wire: &wire::ExplainEntriesRequest) -> Result<Self, ApiError> {
         if wire.selectors.len() > SELECTORS_MAX {
             return Err(ApiError::TooLarge {
@@ -335,8 +325,8 @@ impl ExplainQuery {
     }
 }
 
-/// Entries of an identity, or those that selectors match or nearly match; with the agents that may
-/// serve them. Without selectors nothing is said to be missing, for nothing was compared.
+/// Returns the entries of an identity, or those that the selectors match or nearly match, with the agents that may
+/// serve them. Without selectors, none are reported as missing.
 pub(super) fn explain_entries(
     state: &State,
     view: &ScopedState<'_>,
@@ -353,7 +343,7 @@ pub(super) fn explain_entries(
     };
     let mut agents_left = AGENTS_MAX;
     let shown = |near: NearMatch<'_>| {
-        // An alias is nobody's SVID: the agents are those that it covers.
+        // An alias has no SVID, so list the agents that it covers.
         let may_serve = near.agents.iter().filter(|agent| {
             let live = near.entry.parent_id.is_server() && near.entry.is_live(now);
             state.is_active_agent(agent) && (live || state.is_authorized(agent, near.entry, now))

@@ -1,10 +1,8 @@
 //! One agent's push stream.
 //!
-//! Always: the agent is looked at again before every message, the first one too (`StreamCaller`). The stream
-//! ends when the agent's SVID of this connection is no longer its current one, so that it reconnects with
-//! the new one; a ban or an eviction is its last message, sent only when a read index confirms it.
-//!
-//! Not here: what an update holds (`fanout::update`).
+//! The agent is authorized again before every message, including the first (`StreamCaller`). The stream ends when the
+//! connection's SVID is superseded, so that the agent reconnects with the new one. A ban or eviction is the last
+//! message, and is sent only after a read index confirms it.
 
 use std::time::Duration;
 
@@ -28,7 +26,6 @@ use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
 use crate::state::{State, StatePosition};
 
-/// What the method returns.
 pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;
 
@@ -217,8 +214,8 @@ impl Session {
     }
 }
 
-/// The message that makes an agent discard its identity, if that is why the stream ends. Otherwise it should come
-/// back, perhaps with another SVID.
+/// Returns the message that makes a banned or evicted agent discard its identity. For any other error the agent should
+/// reconnect, possibly with another SVID.
 fn last_message(guard: &RequestGuard, error: ApiError) -> Result<Body, ApiError> {
     let banned = match &error {
         ApiError::Denied(AccessDenied::Agent { source, .. }) => match source {
@@ -242,7 +239,7 @@ fn subscribe(
     })
 }
 
-/// The first message, which says from where on the agent wants to know.
+/// Reads the first message, which carries the agent's resume position.
 async fn begin(
     messages: &mut Streaming<wire::AgentMessage>,
     guard: &RequestGuard,
@@ -283,7 +280,7 @@ fn discard(guard: &RequestGuard, banned: bool) -> wire::Update {
     }
 }
 
-/// Takes note of what the agent says.
+/// Processes a message from the agent.
 fn note(
     guard: &RequestGuard,
     agent: &AgentCaller,

@@ -1,13 +1,9 @@
-//! Chains of peers that were verified before.
+//! Caches verified peer certificate chains, one per member.
 //!
-//! Peers send each other a message with every heartbeat, always with the certificate of their connection;
-//! verifying it costs more than all else that such a message causes.
+//! Every heartbeat carries the connection's certificate, and verifying it would cost more than the rest of the message.
 //!
-//! Always: what is answered from here is what verifying again would answer: it is the same chain, byte for
-//! byte, the trust-domain keys are the same, and the instant lies in the validity of every certificate that
-//! was looked at. Only chains of members are kept, one for each.
-//!
-//! Not here: whether the peer still counts, which is asked of the state each time.
+//! A cache hit gives the same result as verifying again: the chain and the trust-domain keys are identical, and the
+//! time is within the validity of every certificate. Membership is still checked against the state on every call.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -24,12 +20,12 @@ struct CachedChain {
     peer: Arc<VerifiedPeer>,
 }
 
-/// The last good chain of each member.
+/// The last valid chain of each member.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedChainCache(RwLock<BTreeMap<NodeId, CachedChain>>);
 
 impl VerifiedChainCache {
-    /// What verifying this chain at `now` says, if that is known; `None` says nothing against it.
+    /// Returns the cached result for this chain at `now`. `None` is a cache miss, not a rejection.
     pub fn find(
         &self,
         node: NodeId,
@@ -45,7 +41,7 @@ impl VerifiedChainCache {
         is_same.then(|| Arc::clone(&known.peer))
     }
 
-    /// Keeps what verifying this chain said. The caller made sure that it is that member's.
+    /// Caches a verified chain. The caller must have checked that it belongs to `node`.
     pub fn insert(
         &self,
         node: NodeId,
