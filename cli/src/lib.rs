@@ -1,8 +1,8 @@
-//! All of `mintmark`, the one binary people install.
+//! The implementation of the `mintmark` binary.
 //!
-//! [`main`] turns an outcome into output and an exit code; every command is a file in `command/`.
+//! [`main`] turns an outcome into output and an exit code. Each command has a file in `command/`.
 //!
-//! It is a library so that Cargo compiles it while it still compiles the servers. A binary would wait for them.
+//! It is a library so that Cargo can compile it in parallel with the server crates. A binary would wait for them.
 
 #![allow(
     missing_docs,
@@ -56,13 +56,12 @@ use context::Context;
 use failure::{Exit, Failure};
 use output::{Output, OutputFormat, print_error, print_styled_note};
 
-/// The command line is not one that this program knows.
+/// Error code for an invalid command line.
 const WRONG_USAGE: &str = "MM-3004";
 const AGENT_WORKER_THREADS_MAX: usize = 2;
 
-/// Reads the command line. A directory that it names counts more than sockets that the environment names: those
-/// may be another cluster's. A cluster of this machine that is named in any way counts more than one elsewhere that only
-/// the environment names.
+/// Parses the command line. A directory flag overrides sockets from the environment, which may belong to another
+/// cluster. Any selection of a local cluster overrides a remote one that is set only in the environment.
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = args::command();
     let line: Vec<_> = std::env::args_os().collect();
@@ -110,7 +109,7 @@ fn parse() -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// `mintmark help MM-1234`: what a code means, without a network.
+/// Handles `mintmark help MM-1234`, which explains an error code offline.
 fn explained() -> Option<String> {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     match words.as_slice() {
@@ -159,7 +158,7 @@ fn parse_and_execute(is_plugin: bool) -> ExitCode {
     }
 }
 
-/// Prints help, or what is wrong with the command line.
+/// Prints help or a usage error.
 fn report_usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && !is_help(error) {
         print_styled_note(&wrong_usage(error));
@@ -170,7 +169,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8))
 }
 
-/// Runs a command to its end, and says how it ended.
+/// Runs a command to completion and reports its outcome.
 fn execute(color: Color, command: impl Future<Output = Result<u8, Failure>>) -> ExitCode {
     match color {
         Color::Auto => {}
@@ -203,7 +202,7 @@ fn is_help(error: &clap::Error) -> bool {
     error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
 }
 
-/// What clap says of a wrong command line: what, why, and the command to run next; with our code.
+/// Formats clap's usage error with our error code.
 fn wrong_usage(error: &clap::Error) -> String {
     let text = error.render().ansi().to_string();
     let code = format!("error[{WRONG_USAGE}]:");

@@ -1,9 +1,7 @@
-//! Servers on other machines, as commands reach them.
+//! Connects commands to servers on other machines.
 //!
-//! Always: a server has shown that it belongs to the trust domain before it hears anything else; a command that was told
-//! to use a remote cluster never uses another one, nor this machine's.
-//!
-//! Not here: what an identity may do there, which the servers decide.
+//! A server must prove that it belongs to the trust domain before anything is sent to it. A command directed at a
+//! remote cluster never falls back to another one, or to the local one.
 
 pub mod callback;
 pub mod contexts;
@@ -39,34 +37,33 @@ use crate::failover::{StaggeredProbes, is_serving};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
 
-/// A cluster with a name.
+/// A context and its name.
 pub struct NamedContext {
-    /// Where it is remembered.
+    /// The store that holds it.
     pub contexts: Contexts,
     pub name: ContextName,
-    /// What is known of it.
     pub cluster: ClusterContext,
 }
 
 impl NamedContext {
-    /// Where its files lie.
+    /// Returns the context's directory.
     pub fn folder(&self) -> PathBuf {
         self.contexts.folder_of(&self.name)
     }
 }
 
-/// The cluster that a command is for, if it is not this machine's.
+/// The remote cluster that a command targets.
 pub struct RemoteCluster {
     /// Addresses to try, in this order.
     pub servers: Vec<Address>,
     /// The context, unless only addresses were given.
     pub cluster: Option<NamedContext>,
-    /// The identity that was asked for.
+    /// The explicitly requested identity.
     identity: Option<PathBuf>,
 }
 
 impl RemoteCluster {
-    /// The servers whose addresses were given.
+    /// Builds the target from `--server`, if it is given.
     pub fn from_addresses(args: &ConnectArgs) -> Result<Option<Self>, Failure> {
         let servers = args.servers.iter().filter(|text| !text.is_empty());
         let servers = servers.map(|text| parse_address_flag("--server", text, DEFAULT_API_PORT));
@@ -80,7 +77,7 @@ impl RemoteCluster {
         Ok((!remote.servers.is_empty()).then_some(remote))
     }
 
-    /// What the command line, the environment or the current context say.
+    /// Selects the remote cluster from the command line, the environment or the current context.
     pub fn from_args_or_context(args: &ConnectArgs, host: &Host) -> Result<Option<Self>, Failure> {
         let addressed = Self::from_addresses(args)?;
         let context = args.context.as_deref().filter(|name| !name.is_empty());
@@ -109,7 +106,7 @@ impl RemoteCluster {
         }))
     }
 
-    /// The identity that was asked for, else the one that the agent gives.
+    /// Loads the requested identity, or otherwise the default one from the agent.
     pub async fn identity(
         &self,
         args: &ConnectArgs,
@@ -122,8 +119,7 @@ impl RemoteCluster {
         source.load(args, host).await
     }
 
-    /// A channel to the first server that takes work. Who signed in is known by that, unless another identity was asked
-    /// for.
+    /// Connects to the first available server. Uses the sign-in session unless another identity was requested.
     pub async fn connect(&self, args: &ConnectArgs, host: &Host) -> Result<Channel, Failure> {
         if let (Some(named), None) = (&self.cluster, &self.identity)
             && let Some(own) = SignInSession::load_or_renew_identity(self, named, host).await?
@@ -143,7 +139,7 @@ impl RemoteCluster {
         }
     }
 
-    /// A channel to a named cluster, with this identity or none.
+    /// Connects to the context's cluster, with an optional client identity.
     pub async fn connect_as(
         &self,
         client_identity: Option<&ClientIdentity>,
@@ -158,7 +154,7 @@ impl RemoteCluster {
                 .connect_with_authorities(client_identity, &known.authorities, host)
                 .await
             {
-                // Authorities may have turned since that was remembered.
+                // The authorities may have rotated since they were saved.
                 Err(unreached) if unreached.is_unverified && !known.is_fresh => {
                     force_refresh = true
                 }
@@ -167,7 +163,7 @@ impl RemoteCluster {
         }
     }
 
-    /// The first server that is trusted and that takes work; if none does, one that answers.
+    /// Connects to the first verified server that can serve requests, or failing that, to one that responds.
     pub async fn connect_with_authorities(
         &self,
         client_identity: Option<&ClientIdentity>,
@@ -223,10 +219,10 @@ impl RemoteCluster {
     }
 }
 
-/// Why no server was reached.
+/// A failure to reach any server.
 pub struct NoServerReached {
     failure: Failure,
-    /// A server answered, and did not show that it belongs to the trust domain.
+    /// Whether a server responded but failed verification.
     is_unverified: bool,
 }
 
@@ -245,7 +241,7 @@ impl From<NoServerReached> for Failure {
     }
 }
 
-/// Signing in needs a context, where what it gives is kept.
+/// Returns the error for signing in without a context, in which the session would be stored.
 pub fn no_context_error() -> Failure {
     let what = "no context says which cluster is meant";
     Failure::new("MM-3620", Exit::NotFound, what)
@@ -256,12 +252,12 @@ pub fn no_context_error() -> Failure {
 struct ServerFailure<'a> {
     server: &'a Address,
     status: Status,
-    /// It had shown who it is, before it looked at the certificate that it was shown.
+    /// Whether the server was verified before it checked the client certificate.
     was_connected: bool,
 }
 
 impl ServerFailure<'_> {
-    /// Whether the server hung up when it saw the certificate.
+    /// Returns true if the server rejected the client certificate.
     fn is_turned_away(&self) -> bool {
         let is_late = self.status.code() == Code::DeadlineExceeded;
         is_certificate_rejected(&self.status) || self.was_connected && !is_late

@@ -1,15 +1,11 @@
-//! Wire formats.
+//! Wire formats: the generated messages and services of the SPIFFE Workload and Broker APIs, SPIRE's server API,
+//! Envoy's SDS and our own protocols, and all conversions between them and the types of `mintmark-identity`.
 //!
-//! Responsible for: the generated messages and services of the SPIFFE Workload
-//! and Broker APIs, SPIRE's server API, Envoy's secret discovery and our own protocols, and
-//! the only conversions between them and the types of `mintmark-identity`.
-//! Always holds: a field number never changes; maps are ordered, so that equal
-//! messages encode to equal bytes; `Debug` of a message prints no key and no
-//! token.
-//! Not here: what a request means (the crates that serve it).
+//! - Field numbers never change.
+//! - Maps are ordered, so equal messages encode to equal bytes.
+//! - `Debug` output never contains keys or tokens.
 //!
-//! The Rust code under `src/gen` is made from `proto/` by
-//! `cargo run -p mintmark-proto --example regenerate`.
+//! The code under `src/gen` is generated from `proto/` by `cargo run -p mintmark-proto --example regenerate`.
 
 mod actor;
 pub mod any;
@@ -20,7 +16,7 @@ mod redacted;
 mod unary;
 pub mod urgency;
 
-/// Wraps generated files into the modules that their packages ask for.
+/// Wraps generated files in modules that match their packages.
 macro_rules! packages {
     ($($(#[$attribute:meta])* $visibility:vis $name:ident = $file:literal;)*) => {$(
         $(#[$attribute])*
@@ -51,8 +47,7 @@ pub mod spiffe {
     }
 }
 
-/// SPIRE's server API. The traits of its services have default bodies that
-/// answer `Unimplemented`.
+/// SPIRE's server API. Its service traits have default methods that return `Unimplemented`.
 pub mod spire {
     pub use api::server::agent::v1 as agent;
     pub use api::server::bundle::v1 as bundle;
@@ -85,7 +80,7 @@ pub mod spire {
             }
             pub mod debug {
                 packages! {
-                    /// Service `Debug`: what a server says of itself.
+                    /// Service `Debug`: server diagnostics.
                     pub v1 = "spire.api.server.debug.v1.rs";
                 }
             }
@@ -103,7 +98,7 @@ pub mod spire {
             }
             pub mod logger {
                 packages! {
-                    /// Service `Logger`: the level of the log.
+                    /// Service `Logger`: the log level.
                     pub v1 = "spire.api.server.logger.v1.rs";
                 }
             }
@@ -115,7 +110,7 @@ pub mod spire {
             }
             pub mod trustdomain {
                 packages! {
-                    /// Service `TrustDomain`: where bundles of others are fetched.
+                    /// Service `TrustDomain`: federation relationships.
                     pub v1 = "spire.api.server.trustdomain.v1.rs";
                 }
             }
@@ -123,7 +118,7 @@ pub mod spire {
     }
 }
 
-/// Of Envoy's v3 API, what secret discovery needs.
+/// The subset of Envoy's v3 API that SDS needs.
 pub mod envoy {
     /// Core configuration.
     pub mod config {
@@ -174,7 +169,7 @@ pub mod envoy {
     }
 }
 
-/// What kubelets ask of drivers on their node.
+/// The APIs that a kubelet calls on its node's drivers.
 pub mod kubelet {
     packages! {
         /// Services `Identity` and `Node` of the Container Storage Interface.
@@ -201,14 +196,14 @@ pub mod mintmark {
             pub v1 = "mintmark.agent.v1.rs";
         }
     }
-    /// The node agent's private socket.
+    /// The node agent's admin socket.
     pub mod agentadmin {
         packages! {
             /// Service `AgentAdmin`.
             pub v1 = "mintmark.agentadmin.v1.rs";
         }
     }
-    /// Critical actions that others approve.
+    /// Approval of critical actions.
     pub mod approval {
         packages! {
             /// Requests, their rule and service `Approvals`.
@@ -222,10 +217,10 @@ pub mod mintmark {
             pub v1 = "mintmark.audit.v1.rs";
         }
     }
-    /// Files with a copy of a whole cluster.
+    /// Cluster backups.
     pub mod backup {
         packages! {
-            /// What such a file holds.
+            /// The content of a backup file.
             pub v1 = "mintmark.backup.v1.rs";
         }
     }
@@ -243,7 +238,7 @@ pub mod mintmark {
             pub v1 = "mintmark.compliance.v1.rs";
         }
     }
-    /// SVIDs for tokens of others.
+    /// Exchange of third-party tokens for SVIDs.
     pub mod exchange {
         packages! {
             /// Service `Exchange`.

@@ -154,7 +154,7 @@ mod tests {
 
     /// Methods that need no permission, because they only point to an alternative or return nothing.
     const WITHOUT_RIGHTS: [&str; 11] = [
-        // Uses the permission for counting bundles.
+        // Available to callers that may count bundles.
         "bundle.ListFederatedBundles",
         "bundle.PublishJWTAuthority",
         "bundle.PublishWITAuthority",

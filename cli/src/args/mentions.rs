@@ -1,5 +1,5 @@
-//! Every command that this repository names exists: in error messages and comments, in documents, and in
-//! the examples of `--help`. Commands are parsed, never run.
+//! Checks that every command mentioned in error messages, comments, documents and `--help` examples exists. Commands
+//! are parsed, never run.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use clap::{CommandFactory as _, Parser as _};
 use super::Cli;
 use crate::kubectl::PluginCli;
 
-/// Folders and files whose text may name commands.
+/// Directories and files to scan for commands.
 const SOURCES: [&str; 17] = [
     "benches",
     "ca-server/attestation/src",
@@ -36,7 +36,7 @@ const COMMAND_TERMINATORS: [&str; 13] = [
     " < ", "`", "\"", "\n", "\\n", "|", "&&", ";", ")", ">", "</", " #", "   ",
 ];
 
-/// A command as it stands somewhere.
+/// A command found in the text.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CommandMention {
     place: String,
@@ -54,13 +54,13 @@ impl CommandMention {
         }
     }
 
-    /// What is wrong with it. In prose a command may stand without what it needs, as a name.
+    /// Returns the parse error, if any. Prose may name a command without its required arguments.
     fn fault(&self, complete: bool) -> Option<String> {
         if let [help, code, ..] = &self.words[..]
             && help == "help"
             && code.starts_with("MM-")
         {
-            // `main` answers this one before the command line is read.
+            // `main` handles this before the command line is parsed.
             return None;
         }
         let error = self.parse().err()?;
@@ -78,7 +78,7 @@ impl CommandMention {
     }
 }
 
-/// All commands in a text. A line that ends in a backslash goes on.
+/// Extracts all commands from a text, joining lines that end in a backslash.
 fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
     let mut joined = String::new();
     let mut lines = text.lines();
@@ -90,7 +90,7 @@ fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
         }
         // `cargo run -p mintmark -- dev` runs `mintmark dev`.
         let line = line.replace("mintmark -- ", NAME);
-        // What the shell puts in.
+        // Shell substitutions.
         let line = line.replace("$(id -u)", "1000");
         joined.push_str(&line.replace("\"$KEY\"", "KEY"));
         joined.push('\n');
@@ -101,7 +101,7 @@ fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
         if before.is_some_and(|c| c.is_alphanumeric() || "-_./".contains(c)) {
             return None;
         }
-        // A namespace or what a key is derived with, not the program.
+        // A namespace or a key derivation label, not the program.
         if ["-n ", "b\""].iter().any(|one| joined[..at].ends_with(one)) {
             return None;
         }
@@ -124,7 +124,7 @@ fn words(rest: &str) -> Vec<String> {
         .filter_map(|end| rest.find(end))
         .min();
     let command = &rest[..end.unwrap_or(rest.len())];
-    // What is quoted is one word.
+    // A quoted string is one word.
     let parts: Vec<&str> = command.split('\'').collect();
     let parts = parts.iter().enumerate().map(|(number, part)| {
         let is_quoted = parts.len() % 2 == 1 && number % 2 == 1;
@@ -134,7 +134,7 @@ fn words(rest: &str) -> Vec<String> {
     let words = command.split_whitespace();
     words
         .map(|word| word.trim_matches(|c| "\\\"'".contains(c)))
-        // Something that is left to the reader.
+        // An elision.
         .filter(|word| *word != "…")
         .map(|word| match word {
             "PID" | "UID" | "NODE_ID" | "$$" | "{uid}" | "{node_id}" => "1".to_owned(),

@@ -1,6 +1,4 @@
-//! What an agent says about itself.
-//!
-//! Always: nothing is changed.
+//! Read-only checks of an agent's status.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agentadmin::v1::Status;
@@ -9,7 +7,7 @@ use node_agent::attestation::NodeAttestor;
 use super::{Finding, Severity, release};
 use crate::service::DaemonRole;
 
-/// All findings. `restart_command` is the command that starts it again.
+/// Returns all findings for an agent. `restart_command` is used in the advice.
 pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) -> Vec<Finding> {
     let mut findings = vec![
         check_connected(status),
@@ -20,7 +18,7 @@ pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) ->
     findings
 }
 
-/// A broker needs an identity of its own, which decides for whom it may ask.
+/// Checks that each configured broker has an entry, since its own identity determines whom it may represent.
 fn unregistered_broker(status: &Status) -> Option<Finding> {
     let id = status.unregistered_brokers.first()?;
     let node = status.node_names.first().unwrap_or(&status.agent_id);
@@ -36,7 +34,7 @@ fn unregistered_broker(status: &Status) -> Option<Finding> {
     Some(finding)
 }
 
-/// Whether it has what it attests with, if that is not a join token.
+/// Checks that the agent can obtain its attestation evidence, for methods other than join tokens.
 pub async fn check_attestation_evidence(attestor: &dyn NodeAttestor) -> Finding {
     let method = attestor.method();
     match attestor.payload().await {
@@ -96,7 +94,7 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
     Finding::ok("svid", format!("its SVID is valid until {expires}"))
 }
 
-/// It asks again and again. After a restore, it comes back by itself.
+/// Returns the finding for an agent that servers reject. It keeps retrying, and recovers automatically after a restore.
 fn refused(status: &Status) -> Finding {
     let what = format!("no server accepts this agent: {}", status.refusal);
     let finding = Finding::new("svid", Severity::Critical, what)

@@ -1,6 +1,4 @@
-//! What a server's status says about it and its cluster.
-//!
-//! Always: pure.
+//! Pure checks of a server's status, for the server and its cluster.
 
 use std::time::Duration;
 
@@ -13,7 +11,7 @@ use super::{BACKUP_INSTRUCTIONS, Finding, Severity, members, release};
 use crate::service::DaemonRole;
 use crate::upgrade::UpgradeProgress;
 
-/// Findings that every server of a cluster would give.
+/// Findings that are the same on every server of a cluster.
 pub const CLUSTER_FINDING_IDS: [&str; 19] = [
     "emergency",
     "split",
@@ -36,16 +34,15 @@ pub const CLUSTER_FINDING_IDS: [&str; 19] = [
     "federation",
 ];
 
-/// Fewer descriptors than this leave no room for the agents of a middling cluster.
+/// A lower open-file limit is too small for the agents of a medium-sized cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
 /// The cluster's time may be this far ahead of a clock.
 const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
-/// What to do about witnesses that are missing.
 const WITNESS_ADVICE: &str = "ask the operators of the missing witnesses, or change them: `mintmark cluster witnesses --policy FILE`";
-/// Operators who make backups at all make one a week.
+/// A cluster that is backed up at all is expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
 
-/// All of them. `restart_command` is the command that starts the server again, `kek_location_hint` says where its key-encryption key belongs.
+/// Returns all findings for a status. `restart_command` and `kek_location_hint` are used in the advice.
 pub fn cluster_findings(
     status: &Status,
     now: Timestamp,
@@ -142,7 +139,7 @@ fn compromise(status: &Status) -> Finding {
     if !status.trust_domain_key_outdated {
         return Finding::ok("compromise", "nobody outside has the trust-domain key");
     }
-    // The others need only a moment.
+    // List only unreachable servers. The others catch up in a moment.
     let waits_for = &status.trust_domain_key_waits_for;
     let down = status.members.iter().filter(|one| one.silent);
     let down = down.map(|one| one.name.as_str());
@@ -220,7 +217,7 @@ fn witnesses(status: &Status) -> Finding {
     Finding::ok("witnesses", "the witnesses cosign the audit log")
 }
 
-/// Whether enough witnesses are left without those that have a problem.
+/// Returns true if the healthy witnesses still form a quorum.
 fn has_quorum(witnesses: &Witnesses) -> bool {
     let there = witnesses
         .witnesses
@@ -263,7 +260,7 @@ fn upgrade(status: &Status) -> Finding {
 
 fn open_files(status: &Status, restart: &str) -> Finding {
     let limit = status.open_files_max;
-    // Older servers do not say.
+    // Older servers do not report the limit.
     if limit == 0 || limit >= OPEN_FILES_MIN {
         return Finding::ok("open-files", "the server may open enough files");
     }
@@ -302,14 +299,14 @@ mod tests {
         }
     }
 
-    /// What a change of a healthy cluster is found as.
+    /// Returns the findings after applying `change` to a healthy cluster.
     fn found(change: impl FnOnce(&mut Status)) -> Vec<(&'static str, Severity)> {
         let mut status = healthy();
         change(&mut status);
         let now = Timestamp::from_unix_millis(2_000);
         let findings = cluster_findings(&status, now, "restart", "key");
         for one in &findings {
-            // From here nobody can tell whether a server is down or lost.
+            // The check cannot distinguish a server that is down from one that is lost.
             assert!(!one.fix.contains("cluster remove"), "{one:?}");
         }
         let bad = findings.iter().filter(|one| one.severity > Severity::Ok);

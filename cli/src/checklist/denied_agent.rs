@@ -1,6 +1,5 @@
-//! An agent that has ended because it was banned or evicted: starting it again is no use.
-//!
-//! Always: it is believed only from what the agent said last.
+//! Detects an agent that stopped because it was banned or evicted, which a restart cannot fix. Only the end of the
+//! agent's log counts as evidence.
 
 use std::path::Path;
 
@@ -13,15 +12,15 @@ use crate::exit_message::read_exit_message;
 use crate::installation::Installation;
 use crate::service::{DaemonRole, is_systemd_service};
 
-/// What an agent exits with that was banned or evicted (`docs/errors.md`).
+/// The exit code of a banned or evicted agent (`docs/errors.md`).
 const EXIT_DENIED: i32 = 77;
-/// How its last words begin, and what they mean.
+/// Prefixes of the agent's final error, with their descriptions.
 const DENIALS: [(&str, &str); 2] = [
     ("error[MM-2011]: ", "it is banned"),
     ("error[MM-2012]: ", "it was evicted"),
 ];
 
-/// What to say of the agent with this configuration, which does not run, if it was denied.
+/// Returns a finding if the stopped agent with this configuration was banned or evicted.
 pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     let folder = config_path.parent()?;
     let site = folder
@@ -59,7 +58,7 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     )
 }
 
-/// The reason in an agent's last words. After a later start, others would follow them.
+/// Extracts the denial from the end of an agent's log. It must be the last message, or the agent has started since.
 fn denial(last_words: &str) -> Option<&'static str> {
     let mut lines = last_words.lines();
     let first = lines.next()?;

@@ -1,13 +1,13 @@
-//! What is different in a cluster that `mintmark dev` runs: it does not have to last, and it starts as a whole.
+//! Adjusts findings for a cluster that `mintmark dev` runs, which is disposable and starts as a whole.
 
 use super::{Finding, Severity};
 use crate::command::dev::existing_cluster::ExistingDevCluster;
 
-/// Findings about what a cluster needs that is to last. Another server that joins a development cluster would have to run
-/// whenever that starts again.
+/// Findings that matter only in production. A server that joined a development cluster would have to be running
+/// whenever that restarts.
 const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
 
-/// A cluster of which nothing runs.
+/// Returns the finding for a development cluster that is stopped.
 pub fn stopped_cluster_finding(dev_cluster: &ExistingDevCluster) -> Finding {
     let what = format!(
         "the development cluster in {} does not run",
@@ -16,7 +16,7 @@ pub fn stopped_cluster_finding(dev_cluster: &ExistingDevCluster) -> Finding {
     Finding::new("running", Severity::Critical, what).fix(dev_cluster.start_command())
 }
 
-/// Says in one line what a development cluster is not, in the place of advice that would make no sense there.
+/// Replaces production advice with a single note that this is a development cluster.
 pub fn collapse_production_findings(findings: Vec<Finding>) -> Vec<Finding> {
     let is_sensible = |one: &Finding| {
         one.severity == Severity::Critical || !PRODUCTION_FINDING_IDS.contains(&one.id)

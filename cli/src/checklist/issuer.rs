@@ -1,7 +1,7 @@
-//! Whether services outside can verify JWT-SVIDs, and what the strictest of them would refuse.
+//! Checks that external services, including the strictest ones, can verify JWT-SVIDs.
 //!
-//! Always: the issuer is asked as these services ask it, and what it serves is compared with the cluster. A cluster without
-//! an issuer has nothing to check.
+//! The issuer is queried as those services would query it, and its documents are compared with the cluster's keys. The
+//! check is skipped if the cluster has no issuer.
 
 use std::time::Duration;
 
@@ -25,21 +25,20 @@ use crate::command::entry::document::spiffe_id_from_wire;
 use crate::command::oidc::GOOGLE_SUBJECT_BYTES_MAX;
 use crate::connect::RESPONSE_BYTES_MAX;
 
-/// What is found about the issuer itself, and about the tokens.
+/// IDs of the findings about the issuer and about the tokens.
 const ISSUER_FINDING_ID: &str = "issuer";
 const TOKENS_FINDING_ID: &str = "jwt-svids";
-/// What to read about it.
 const GUIDE: &str = "see docs/guides/tokens.md";
-/// For each of the two documents.
+/// Timeout for fetching each of the two documents.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
-/// Tokens that live longer are worth stealing, and no service needs them.
+/// Tokens with a longer TTL are worth stealing, and no service needs them.
 const TOKEN_LIFE_MAX: u64 = 3_600;
-/// Entries looked at in one request, and requests.
+/// Page size and page limit for scanning entries.
 const PAGE_SIZE: i32 = 1_000;
 const PAGES_MAX: usize = 10;
 
-/// What the issuer says of itself, as far as we compare it.
+/// The fields of the discovery document that are checked.
 #[derive(Debug, Deserialize)]
 struct Discovery {
     issuer: String,
@@ -56,7 +55,7 @@ struct Key {
     kid: String,
 }
 
-/// All of them, if the cluster has an issuer.
+/// Returns the findings, or none if the cluster has no issuer.
 pub async fn findings(channel: Channel, settings: &Settings, host: &Host) -> Vec<Finding> {
     if settings.jwt_issuer.is_empty() {
         return Vec::new();
@@ -79,7 +78,7 @@ fn refused_by_some(issuer: &str, problem: IssuerError) -> Finding {
         .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with a name of yours")
 }
 
-/// Asks the issuer like somebody outside.
+/// Queries the issuer as an external service would.
 async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
     let found = match fetch_bundle(channel).await {
         Ok(bundle) => compare(issuer, &bundle, host).await,
@@ -99,7 +98,7 @@ async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
     }
 }
 
-/// What is wrong with the documents, and what to do about it.
+/// Compares the issuer's documents with the bundle. Returns the problem and its fix.
 async fn compare(issuer: &str, bundle: &Bundle, host: &Host) -> Result<(), (String, &'static str)> {
     let unserved = "serve the documents: set `openid.listen` on the servers, and let this name lead there; see docs/guides/tokens.md";
     let address = format!("{issuer}{DISCOVERY_PATH}");
@@ -153,7 +152,7 @@ async fn fetch<T: DeserializeOwned>(address: &str, host: &Host) -> Result<T, Str
         .map_err(|error| format!("{address} is no such document: {error}"))
 }
 
-/// What is wrong with all tokens.
+/// Returns a finding for a setting that affects all tokens.
 fn token_finding(settings: &Settings) -> Option<Finding> {
     if settings.jwt_key() == JwtKey::ShortLived {
         let what =
@@ -189,7 +188,7 @@ fn subject_finding(longest: &str) -> Finding {
         ))
 }
 
-/// The longest identity among those that are looked at.
+/// Returns the longest SPIFFE ID among the scanned entries.
 async fn longest_subject(channel: Channel) -> String {
     let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut longest, mut page_token) = (String::new(), String::new());

@@ -1,4 +1,4 @@
-//! What can be seen on this machine without asking a daemon: who may read its secrets, and how fast its disk is.
+//! Local checks that need no daemon: permissions on secrets, and disk space and latency.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,14 @@ use tokio::time::Instant;
 use super::{Finding, Severity, members};
 use crate::shell::quote_path;
 
-/// Writes that are timed. The middle one counts.
+/// Number of timed writes, of which the median is used.
 const PROBE_WRITE_COUNT: usize = 5;
-/// From here on, issuing waits for the disk.
+/// Write latency at which the disk starts to limit issuance.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(50);
-/// As much as a small batch of the log.
+/// About the size of a small log batch.
 const PROBE_BYTES: [u8; 4096] = [0; 4096];
 
-/// Folders, what lies in them, and files that only their owner may use.
+/// Checks that these files and directories, and the files directly in them, are accessible only to their owner.
 pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
     let mut exposed: Vec<&Path> = Vec::new();
     for path in paths {
@@ -51,20 +51,19 @@ fn open(paths: &[&Path]) -> Finding {
         .fix(format!("chmod go-rwx {paths}"))
 }
 
-/// A file in a folder, of which others could read a copy.
+/// Returns a file in `folder` whose mode would expose a copy of it to others.
 fn exposed_inside(folder: &Path, disk: &dyn Disk) -> Option<PathBuf> {
     let names = disk.list(folder).ok()?;
     let mut files = names.iter().map(|name| folder.join(name));
     files.find(|file| disk.is_file(file) && matches!(disk.mode_if_exposed(file), Ok(Some(_))))
 }
 
-/// Whether the disk of a directory has room, and how long it needs to keep something for good. `start_command` is the command that
-/// starts the daemon when there is room.
+/// Checks the free space and sync latency of a directory's disk. `start_command` is used in the advice.
 pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start_command: &str) -> Vec<Finding> {
     let space = disk.space(folder).unwrap_or_default();
     let file = folder.join(".doctor");
     let timed = timed_writes(disk, &file).await;
-    // What could not be written whole is not there.
+    // The file may not exist if the write failed.
     let _ = disk.remove_file(&file);
     let little = members::check_disk_space(space.free_bytes, space.total_bytes);
     let is_refused = matches!(&timed, Err(error) if is_disk_full(error));

@@ -1,22 +1,22 @@
-//! What each server says of itself to the others, so that it is found from any machine.
+//! Pure checks of the health that each server reports to its peers, so that problems are visible from any machine.
 //!
-//! Always: pure; a finding is about the server that it names. What the server that answers says of itself in its status
-//! (`cluster`) is not said again.
+//! A finding applies to the server that it names. Problems already reported in the responding server's own status
+//! (`cluster`) are not repeated.
 
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
 use super::{Finding, KEK_LOCATION_HINT, Severity, audit_disk, replication};
 
-/// With less than this part free, a disk is nearly full; the same holds for the alert `MintmarkDiskNearlyFull`.
+/// A disk with less than 1/N free is nearly full. The alert `MintmarkDiskNearlyFull` uses the same threshold.
 const NEARLY_FULL_DIVISOR: u64 = 10;
-/// With less than this part free, and less than this many bytes, it is full: a server writes more than a few blocks at once.
+/// A disk with less than 1/N and less than `FULL_BYTES` free is full, since a server writes many blocks at once.
 const FULL_DIVISOR: u64 = 100;
 const FULL_BYTES: u64 = 100_000_000;
 
-/// Whatever is wrong with a server that answers.
+/// Returns the findings for all reachable servers.
 pub fn member_findings(status: &Status) -> Vec<Finding> {
     let there = status.members.iter().filter(|member| !member.silent);
-    // Servers on one machine may be called alike.
+    // Servers on one machine may have the same name.
     let label = |member: &Member| {
         let mut others = status
             .members
@@ -44,7 +44,7 @@ pub fn member_findings(status: &Status) -> Vec<Finding> {
 }
 
 fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
-    // The status of the server that answers has its backups (`notices`).
+    // `notices` already reports the responding server's backups.
     let troubles = health.troubles.iter();
     let troubles = troubles.filter(|trouble| !is_own || trouble.id != "backup");
     let mut found: Vec<Finding> = troubles.map(failed_job_finding).collect();
@@ -66,14 +66,12 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     found
 }
 
-/// A server without its key-encryption key.
 pub fn sealed_vault_finding() -> Finding {
     let what = "the key-encryption key is missing";
     Finding::new("vault", Severity::Critical, what)
         .with_reason("this server replicates the log, but issues nothing")
 }
 
-/// A server whose clock is wrong.
 pub fn wrong_clock_finding(offset_ms: i64) -> Finding {
     let what = format!("the clock is off by {offset_ms} ms");
     Finding::new("clock", Severity::Critical, what)
@@ -81,7 +79,7 @@ pub fn wrong_clock_finding(offset_ms: i64) -> Finding {
         .fix("timedatectl set-ntp true")
 }
 
-/// Whether a server has no room for what comes next.
+/// Returns true if a server's disk has no room for further writes.
 pub fn has_full_disk(health: &Health) -> bool {
     is_full(health.disk_free_bytes, health.disk_size_bytes)
 }
@@ -90,7 +88,7 @@ fn is_full(free: u64, size: u64) -> bool {
     free < FULL_BYTES.min(size / FULL_DIVISOR)
 }
 
-/// A disk that has little room left, or none.
+/// Returns a finding if a disk is full or nearly full.
 pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
     if free_bytes >= total_bytes / NEARLY_FULL_DIVISOR {
         return None;
@@ -112,7 +110,6 @@ pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
     )
 }
 
-/// A disk without room.
 pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
     let what = "the disk with the server's data is full";
     Finding::new("disk-space", Severity::Critical, what)
@@ -122,7 +119,7 @@ pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
         .fix(fix)
 }
 
-/// What a job of a server could not do.
+/// Returns the finding for a problem that a server's background job reported.
 pub fn failed_job_finding(trouble: &Trouble) -> Finding {
     if let Some(finding) = super::limits::finding(trouble) {
         return finding;
@@ -176,7 +173,7 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
             "correct the files that `openid.certificate` and `openid.key` in the server's configuration name; the server reads \
              them again by itself",
         ),
-        // A newer server says more than is known here.
+        // An unknown problem from a newer server.
         _ => (
             "server",
             Severity::Warning,
@@ -191,7 +188,7 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
 mod tests {
     use super::*;
 
-    /// What is found about another server with this health.
+    /// Returns the findings for another server with this health.
     fn found(change: fn(&mut Health), silent: bool) -> Vec<(&'static str, Severity)> {
         let mut health = Health {
             clock: "good".to_owned(),

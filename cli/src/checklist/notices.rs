@@ -1,16 +1,14 @@
-//! What the jobs of a server have noticed: a cluster in two parts, and backups that were not made.
-//!
-//! Always: pure.
+//! Pure checks of the problems that a server's jobs report: a split cluster and failed backups.
 
 use mintmark_proto::mintmark::cluster::v1::{OtherPart, Status};
 
 use super::{Finding, Severity};
 
-/// Findings about other servers. While the cluster is in two parts, what they advise would make it worse.
+/// Findings whose advice would make a split cluster worse.
 const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];
 const RUNBOOK: &str = "docs/runbooks/split-cluster.md";
 
-/// Adds them to what else was found. `stop_command` is the command that stops the server that was asked.
+/// Adds these findings to `findings`. `stop_command` stops the server that was queried.
 pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_command: &str) {
     if let Some(part) = status.other_parts.first() {
         findings.retain(|finding| !MISLEADING_DURING_SPLIT.contains(&finding.id));
@@ -31,7 +29,7 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
     }
 }
 
-/// Somebody did what others have to approve, and nobody has looked at it since.
+/// Reports critical actions that were taken without approval and are still unconfirmed.
 fn unconfirmed(status: &Status) -> Option<Finding> {
     let (count, overdue) = (status.unconfirmed_emergencies, status.overdue_confirmations);
     let (severity, what) = match (count, overdue) {

@@ -1,4 +1,4 @@
-//! What is doubtful in a server's configuration, although the server starts with it.
+//! Checks a server's configuration for settings that are valid but risky.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use super::{Finding, Severity};
 use crate::service::{DaemonRole, is_systemd_service, systemd_read_write_paths};
 use crate::shell::{quote, quote_path};
 
-/// Each point that can be seen in the file alone.
+/// Returns the findings that need no running server.
 pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec<Finding> {
     let path = &absolute(path);
     let mut findings = vec![kek(config, path, disk), address(config)];
@@ -35,7 +35,7 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// The key that opens the data should not be in every copy of the data.
+/// Checks that the key-encryption key is stored apart from the data, so that copies of the data do not include it.
 fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
     let apart = Finding::ok("kek", "the key-encryption key is not kept with the data");
     let (KekSource::File(key)
@@ -59,7 +59,7 @@ fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
         .fix(moving(key, &absolute(state), path, disk))
 }
 
-/// Where the key-encryption key of a sealed server belongs, and whether the server notices it by itself.
+/// Describes where a sealed server expects its key-encryption key, and whether a restart is needed.
 pub fn kek_location_hint(config: &Config, path: &Path) -> String {
     let start = DaemonRole::Server.start_command(path);
     let of_systemd = |credential: &Path| {
@@ -95,7 +95,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
     }
 }
 
-/// The command that takes the key out of the server's directory.
+/// Returns the command that moves the key out of the server's directory.
 fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
     let new = new_place(state, path);
     let restart = DaemonRole::Server.start_command(path);
@@ -106,7 +106,7 @@ fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
     let first = format!("1i kek.file = \"{}\"", new.display());
     let new = quote_path(&new);
     let file = if restart.starts_with("systemctl") && !is_named {
-        // The unit hands the key over, since the server may not read files of root.
+        // systemd passes the key as a credential, since the server cannot read root's files.
         let new = "/etc/credstore/mintmark-kek";
         return format!(
             "install -d -m 700 /etc/credstore && test ! -e {new} && mv {old} {new} && sed -i '1i kek.credential = \"mintmark-kek\"' {config} && {restart}"
@@ -120,11 +120,11 @@ fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
             "mv {old} {new}, name it as `file` below `kek` in {config}, and start the server again"
         );
     };
-    // Another server's key must not be lost.
+    // Never overwrite another server's key.
     format!("test ! -e {new} && mv {old} {new} && {file} # then start the server again")
 }
 
-/// Apart from the data, and not where another server of this machine has its key.
+/// Picks a path outside the data directory that no other local server uses for its key.
 fn new_place(state: &Path, path: &Path) -> PathBuf {
     let named = |of: Option<&OsStr>| match of.unwrap_or_default().to_string_lossy() {
         name if name == "server" => "kek".to_owned(),
@@ -136,7 +136,7 @@ fn new_place(state: &Path, path: &Path) -> PathBuf {
     }
 }
 
-/// A server that cannot reach a cluster's API starts all the same, and attests none of its nodes.
+/// Checks for missing kubeconfig files. The server starts without them, but attests none of that cluster's nodes.
 fn kubernetes(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let clusters = config.attestation.k8s_psat.iter();
     let missing = clusters.filter_map(|cluster| match &cluster.access {
@@ -154,7 +154,7 @@ fn kubernetes(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     })
 }
 
-/// The same for authorities that sign the certificates of machines.
+/// Checks for missing CA files of x509pop attestation, which also do not prevent startup.
 fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let files = config.attestation.x509pop.as_ref()?.ca_files();
     let missing = files.iter().find(|file| !disk.is_file(file))?;
@@ -166,7 +166,7 @@ fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     )
 }
 
-/// What is wrong with a file that has to be there, and what to do.
+/// Returns the problem with a required file, if any, and its fix.
 pub fn file_problem_and_fix(
     path: &Path,
     is_secret: bool,
@@ -190,14 +190,14 @@ pub fn file_problem_and_fix(
     }
 }
 
-/// Whether this user may not look at a file. The daemon's user may.
+/// Returns true if this user cannot inspect a file. The daemon's user may still be able to.
 pub fn is_permission_denied(path: &Path, disk: &dyn Disk) -> bool {
     let mode = disk.mode_if_exposed(path);
     mode.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
-/// Files without which the server does not start. It makes the key-encryption key itself, and has done with the token
-/// once it is a member.
+/// Checks the secret files that the server needs to start. It generates a missing key-encryption key, and needs no
+/// token once it is a member.
 fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let kek = match &config.kek {
         KekSource::File(key) if disk.exists(key).unwrap_or(false) => Some(key),
@@ -225,7 +225,7 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     findings.collect()
 }
 
-/// The server reads these files only when it sends, and runs without them.
+/// Checks the files of audit sinks. The server starts without them, and reads them only when it sends.
 fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let files = config
         .sinks
@@ -243,7 +243,7 @@ fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     doubtful.collect()
 }
 
-/// A file cannot be written whose folder is missing.
+/// Checks that the directories of file sinks exist.
 fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let folders = config.sinks.iter().filter_map(|sink| match &sink.target {
         SinkTarget::File(path) => path.parent(),
@@ -261,12 +261,12 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     missing.map(finding).collect()
 }
 
-/// A server that cannot write its backups runs all the same.
+/// Checks that the backup directory is writable. The server runs even if it is not.
 fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Finding> {
     let folder = &config.backup.as_ref()?.dir;
     let state = config.data_dir.parent()?;
     let is_refused = if is_systemd_service(path) {
-        // The unit shows the server everything else as read-only.
+        // The systemd unit mounts everything else read-only.
         let mut open = systemd_read_write_paths()
             .into_iter()
             .chain([state.to_owned()]);
@@ -292,13 +292,13 @@ fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Findin
     )
 }
 
-/// Whether the server's user may not write to a folder, or to the one that it will be made in.
+/// Returns true if the server's user cannot write to `folder`, or to its nearest existing ancestor.
 fn belongs_to_others(folder: &Path, config: &Config, disk: &dyn Disk) -> bool {
     let mut there = folder.ancestors();
     let there = there.find(|folder| disk.exists(folder).unwrap_or(false));
     let found =
         there.and_then(|there| Some((disk.owner(there).ok()?, disk.permission_bits(there).ok()?)));
-    // Before the first start nobody knows the user.
+    // The server's user is unknown before the first start.
     let (Some((owner, mode)), Ok(server)) = (found, disk.owner(&config.data_dir)) else {
         return false;
     };
@@ -347,7 +347,7 @@ mod tests {
         let listens = "listen.api = \"127.0.0.1:1\"\nlisten.peer = \"127.0.0.1:2\"\n";
         let local = found(listens);
         assert_eq!(local.severity, Severity::Info);
-        // What the finding says is to be set.
+        // The keys that the finding recommends setting.
         let keys: Vec<&str> = local
             .fix
             .split(' ')

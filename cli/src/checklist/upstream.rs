@@ -1,7 +1,5 @@
-//! Whether the upstream authority that a server's configuration names can sign the next one of the cluster, and whether
-//! others can verify what is below it.
-//!
-//! Always: it is tried out, and what it signs is dropped.
+//! Checks that the configured upstream authority can sign the cluster's next authority, and that the resulting chain
+//! verifies. The test certificate is discarded.
 
 use ca_server::authority::upstream::watch::expires_soon;
 use ca_server::authority::upstream::{UpstreamAuthority, UpstreamSetting, sign_trial_authority};
@@ -14,7 +12,7 @@ use mintmark_runtime::host::Host;
 
 use super::{Finding, Severity, members};
 
-/// What is found about it, if there is one whose key this user may read.
+/// Returns the finding, if an upstream authority is configured and this user can read its key.
 pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
     let UpstreamConfig::Disk(files) = &config.upstream else {
         return None;
@@ -89,7 +87,7 @@ mod tests {
     const CONFIG: &str = "trust_domain = 'example.org'\ndata_dir = '/data'\nlisten.api = '127.0.0.1:1'\n\
         listen.peer = '127.0.0.1:2'\nupstream.disk = { certificate = '/ca.pem', key = '/ca.key' }\n";
 
-    /// A root, and an authority below it with this key.
+    /// Creates a root, and an intermediate with this key.
     fn authorities(host: &Host, key: &AuthorityKey) -> [Vec<u8>; 2] {
         let domain = TrustDomain::parse("example.org").unwrap();
         let above = AuthorityKey::generate(false).unwrap();

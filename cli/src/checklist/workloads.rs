@@ -1,6 +1,5 @@
-//! Whether those answer whom an agent asks about its workloads: a kubelet, a container engine.
-//!
-//! Always: the agent's own code asks, with its configuration.
+//! Checks that the services behind workload attestation, such as the kubelet or a container engine, are reachable. It
+//! uses the agent's own code and configuration.
 
 use node_agent::Config;
 use node_agent::workload::WorkloadAttestors;
@@ -9,7 +8,7 @@ use node_agent::workload::attestor::AttestorDependency;
 use super::{Finding, Severity};
 use crate::context::Context;
 
-/// One finding for each attestor that depends on somebody.
+/// Returns one finding per attestor that depends on an external service.
 pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> Vec<Finding> {
     let workloads = WorkloadAttestors::from_options(&context.host, &config.workload);
     let sources = workloads.dependencies().await.into_iter();

@@ -165,12 +165,12 @@ struct MemberDocument {
     peer_address: String,
     api_address: String,
     voter: bool,
-    /// It never votes, unlike a learner that is still to be promoted.
+    /// A permanent non-voter, as opposed to a learner that is awaiting promotion.
     non_voter: bool,
     issuing: bool,
     leaving: bool,
     silent: bool,
-    /// What keeps it from issuing.
+    /// Problems that prevent it from issuing.
     problems: Vec<&'static str>,
     understood_format: u32,
     #[serde(flatten)]
@@ -186,7 +186,7 @@ struct OtherPartDocument {
 
 /// Runs `mintmark cluster …`.
 pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
-    // The server does not run.
+    // Recovery runs while the server is stopped.
     let command = match command {
         ClusterCommand::Recover(args) => return recover::recover(args, context).await,
         command => command,
@@ -294,7 +294,7 @@ fn status_document(status: wire::Status) -> StatusDocument {
     }
 }
 
-/// In words, what is wrong with a server. A server that does not answer may have been well since.
+/// Describes a server's problems. The last report of an unreachable server is ignored, since it may be outdated.
 fn problems(member: &wire::Member) -> Vec<&'static str> {
     if member.silent {
         return vec!["does not answer"];
@@ -408,7 +408,7 @@ fn vault_line(status: &StatusDocument) -> String {
         "open"
     };
     if status.data_key_outdated {
-        // Before an upgrade is finished nothing is done about it.
+        // The key is not replaced until an upgrade is finished.
         return format!(
             "{is_open}; a server that was removed has had its data key, which is to be replaced"
         );
@@ -416,7 +416,7 @@ fn vault_line(status: &StatusDocument) -> String {
     is_open.to_owned()
 }
 
-/// Only while it is being replaced.
+/// Returns a line only while the trust-domain key is being replaced.
 fn trust_domain_key_line(status: &StatusDocument) -> Option<String> {
     status.trust_domain_key_outdated.then(|| {
         let waits_for = &status.trust_domain_key_waits_for;
@@ -430,7 +430,7 @@ fn trust_domain_key_line(status: &StatusDocument) -> Option<String> {
     })
 }
 
-/// Only while the cluster is in two parts.
+/// Returns a line only while the cluster is split.
 fn split_line(status: &StatusDocument) -> Option<String> {
     let part = status.other_parts.first()?;
     let OtherPartDocument {
@@ -446,7 +446,7 @@ fn split_line(status: &StatusDocument) -> Option<String> {
     ))
 }
 
-/// Only while an upgrade is under way.
+/// Returns a line only during an upgrade.
 fn upgrade_line(status: &StatusDocument) -> Option<String> {
     match &status.upgrade {
         UpgradeProgress::Finished => None,
@@ -462,7 +462,7 @@ fn upgrade_line(status: &StatusDocument) -> Option<String> {
     }
 }
 
-/// A server says so when its clock, or the cluster's time, keeps it from issuing.
+/// Describes the clock, and whether it or the cluster's time blocks issuance.
 fn clock_line(status: &StatusDocument) -> String {
     let mut line = format!(
         "{}, {} ms from the voters' median",

@@ -1,6 +1,6 @@
-//! `mintmark doctor`: what is wrong, or not yet safe, and what to do about it.
+//! `mintmark doctor`: runs the checks in `checklist`, and prints each problem with its fix.
 //!
-//! Always: it changes nothing; what it cannot look at it says. Not here: the points that it looks at (`checklist`).
+//! It changes nothing, and reports anything that it could not check.
 
 use std::path::{Path, PathBuf};
 
@@ -62,12 +62,12 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
         );
     }
     let mut configs = match is_elsewhere {
-        // This machine's daemons are not that cluster's.
+        // The local daemons do not belong to the remote cluster.
         true => Vec::new(),
         false => configs(context),
     };
     if !args.config.is_empty() {
-        // What is advised may be typed in another folder.
+        // The advice may be followed from another directory.
         let given = args.config.iter();
         let given = given.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let given = given.map(|path| Ok((daemon_kind(&path, None, context)?, path)));
@@ -80,7 +80,7 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
         });
     }
     if configs.is_empty() {
-        // A server that is configured elsewhere, perhaps.
+        // The server's configuration may be in a non-standard location.
         let channel = context.args.connect_server(&context.host).await?;
         let key = "put the key where `kek` in the server's configuration says";
         let place = (!is_elsewhere).then_some((Path::new("FILE"), key));
@@ -92,7 +92,7 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
     report_findings(findings, args.fail_on, context)
 }
 
-/// Prints what was found, the worst first, and fails if something is as bad as that.
+/// Prints the findings, most severe first, and fails if any reaches `fail_on`.
 pub fn report_findings(
     findings: Vec<Finding>,
     fail_on: Severity,
@@ -111,7 +111,7 @@ pub fn report_findings(
     }
 }
 
-/// The development cluster that the command is about, if `mintmark dev` made one in the directory that was named.
+/// Returns the development cluster that `mintmark dev` created in the given directory, if any.
 fn dev_site(args: &DoctorArgs, context: &Context) -> Option<ExistingDevCluster> {
     let connect = &context.args;
     let directory = connect
@@ -122,7 +122,7 @@ fn dev_site(args: &DoctorArgs, context: &Context) -> Option<ExistingDevCluster> 
     ExistingDevCluster::find(directory, &context.host)
 }
 
-/// The configurations of this machine's daemons, or of a directory that was named.
+/// Returns the configuration files of the local daemons, or of the given directory.
 fn configs(context: &Context) -> Vec<(DaemonRole, PathBuf)> {
     let disk = &*context.host.disk;
     let installed = match &context.args.directory {

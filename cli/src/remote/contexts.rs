@@ -1,9 +1,7 @@
-//! The clusters that a user administers from this machine, by name.
+//! Stores the user's contexts: named connection settings for remote clusters.
 //!
-//! Always: each has a folder of its own below `~/.config/mintmark`, for this user only, so two commands never lose each
-//! other's changes; a file is replaced in one step.
-//!
-//! Not here: connecting to them (`remote`).
+//! Each context has its own private directory under `~/.config/mintmark`, so that concurrent commands do not overwrite
+//! each other's changes. Files are replaced atomically.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -19,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Exit, Failure, write_error};
 
-/// Stands for the private socket of this machine's server.
+/// The context name for the local server's admin socket.
 pub const LOCAL_CONTEXT: &str = "local";
 
 const CONTEXT_FILE: &str = "context.json";
@@ -27,12 +25,11 @@ const TRUST_FILE: &str = "trust.json";
 const CURRENT_CONTEXT_FILE: &str = "current";
 const NAME_MAX: usize = 64;
 
-/// The name of a context: the name of a folder too.
+/// A validated context name, which is also its directory name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContextName(String);
 
 impl ContextName {
-    /// Reads a name.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -46,28 +43,27 @@ impl ContextName {
         )))
     }
 
-    /// As people write it.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// A cluster that is administered from here.
+/// The connection settings of a remote cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterContext {
     /// API addresses of its servers.
     pub servers: Vec<Address>,
     pub trust_domain: TrustDomain,
-    /// Hash of its trust-domain key, by which its servers are recognised.
+    /// Hash of its trust-domain key, used to authenticate its servers.
     #[serde(with = "digits")]
     pub pin: TrustDomainKeyPin,
-    /// The identity to show, if another than the one that signing in gives.
+    /// The identity to present instead of the sign-in session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<PathBuf>,
 }
 
-/// A pin in a file: 64 hexadecimal digits.
+/// Serializes a pin as 64 hexadecimal digits.
 mod digits {
     use mintmark_identity::statement::TrustDomainKeyPin;
     use serde::de::Error as _;
@@ -90,19 +86,19 @@ mod digits {
     }
 }
 
-/// What a statement of the trust-domain key said last.
+/// The content of the last statement of the trust-domain key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedTrust {
-    /// Where in the cluster's history it was made: an older one is not believed any more.
+    /// Its epoch and sequence. Older statements are rejected.
     pub position: (u64, u64),
-    /// When it was asked for, in seconds.
+    /// When it was fetched, in Unix seconds.
     pub asked_at: i64,
     /// The SPIFFE bundle document in it.
     pub bundle: String,
 }
 
-/// The folder with all of them.
+/// The directory that holds all contexts.
 #[derive(Debug, Clone)]
 pub struct Contexts {
     disk: Arc<dyn Disk>,
@@ -110,7 +106,7 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// Those of this user; `None` for one without a home directory.
+    /// Returns the current user's contexts, or `None` without a home directory.
     pub fn for_user(host: &Host) -> Option<Self> {
         #[expect(
             clippy::disallowed_methods,
@@ -125,13 +121,13 @@ impl Contexts {
         Some(Self::in_config_dir(&config, Arc::clone(&host.disk)))
     }
 
-    /// Those in a folder for configuration files.
+    /// Returns the contexts under a configuration directory.
     pub fn in_config_dir(config_dir: &Path, disk: Arc<dyn Disk>) -> Self {
         let folder = config_dir.join("mintmark");
         Self { disk, folder }
     }
 
-    /// The same, for a command that needs them.
+    /// Like [`Self::for_user`], but fails without a home directory.
     pub fn require_for_user(host: &Host) -> Result<Self, Failure> {
         Self::for_user(host).ok_or_else(|| {
             let what = "there is nowhere to keep contexts: this user has no home directory";
@@ -139,12 +135,11 @@ impl Contexts {
         })
     }
 
-    /// Where the files of one lie.
     pub fn folder_of(&self, name: &ContextName) -> PathBuf {
         self.folder.join("contexts").join(name.as_str())
     }
 
-    /// All names, sorted.
+    /// Returns all context names, sorted.
     pub fn names(&self) -> Vec<ContextName> {
         let folders = self.disk.list(&self.folder.join("contexts"));
         let names = folders.unwrap_or_default().into_iter();
@@ -157,7 +152,7 @@ impl Contexts {
             .collect()
     }
 
-    /// The cluster of this name.
+    /// Loads a context.
     pub fn get(&self, name: &ContextName) -> Result<ClusterContext, Failure> {
         let path = self.folder_of(name).join(CONTEXT_FILE);
         self.read(&path)?.ok_or_else(|| {
@@ -166,7 +161,7 @@ impl Contexts {
         })
     }
 
-    /// Remembers a cluster. What was trusted under this name before is forgotten if it was another one.
+    /// Saves a context. If the name previously had another pin, its saved files are deleted first.
     pub fn put(&self, name: &ContextName, cluster: &ClusterContext) -> Result<(), Failure> {
         let folder = self.folder_of(name);
         if self.get(name).is_ok_and(|before| before.pin != cluster.pin) {
@@ -175,7 +170,7 @@ impl Contexts {
         self.write(&folder, CONTEXT_FILE, cluster)
     }
 
-    /// Forgets a cluster, with everything that lies in its folder.
+    /// Deletes a context and all files in its directory.
     pub fn remove(&self, name: &ContextName) -> Result<(), Failure> {
         let folder = self.folder_of(name);
         for file in self.disk.list(&folder).unwrap_or_default() {
@@ -183,12 +178,12 @@ impl Contexts {
             let removed = self.disk.remove_file(&path);
             removed.map_err(|e| write_error(&path, &e))?;
         }
-        // An empty folder that stays is not a context.
+        // A leftover empty directory does not count as a context.
         let _ = self.disk.remove_folder(&folder);
         Ok(())
     }
 
-    /// The one that commands use unless they are told otherwise.
+    /// Returns the context that commands use by default.
     pub fn current(&self) -> Option<ContextName> {
         let text = self
             .disk
@@ -197,7 +192,7 @@ impl Contexts {
         ContextName::parse(String::from_utf8(text).ok()?.trim()).ok()
     }
 
-    /// Makes one the current one; `None` stands for this machine's server.
+    /// Sets the default context. `None` selects the local server.
     pub fn make_current(&self, name: Option<&ContextName>) -> Result<(), Failure> {
         let path = self.folder.join(CURRENT_CONTEXT_FILE);
         let Some(name) = name else {
@@ -209,18 +204,16 @@ impl Contexts {
         self.put_file(&self.folder, CURRENT_CONTEXT_FILE, name.as_str().as_bytes())
     }
 
-    /// What was trusted last.
     pub fn load_trust(&self, name: &ContextName) -> Result<SavedTrust, Failure> {
         let path = self.folder_of(name).join(TRUST_FILE);
         Ok(self.read(&path)?.unwrap_or_default())
     }
 
-    /// Remembers what is trusted.
     pub fn save_trust(&self, name: &ContextName, saved_trust: &SavedTrust) -> Result<(), Failure> {
         self.write(&self.folder_of(name), TRUST_FILE, saved_trust)
     }
 
-    /// Reads a file of ours; `None` when there is none.
+    /// Reads a JSON file, or returns `None` if it does not exist.
     pub fn read<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>, Failure> {
         let unusable = |cause: &dyn std::error::Error| {
             let what = format!("cannot read {}", path.display());
@@ -238,14 +231,14 @@ impl Contexts {
         }
     }
 
-    /// Writes a file of ours into the folder of a context.
+    /// Writes a JSON file into a context's directory.
     pub fn write<T: Serialize>(&self, folder: &Path, name: &str, value: &T) -> Result<(), Failure> {
         let text = serde_json::to_vec_pretty(value);
         let text = text.map_err(|e| write_error(&folder.join(name), &e))?;
         self.put_file(folder, name, &text)
     }
 
-    /// Writes a file for this user only.
+    /// Atomically writes a file that only this user can read.
     pub fn put_file(&self, folder: &Path, name: &str, content: &[u8]) -> Result<(), Failure> {
         let path = folder.join(name);
         let made = self.disk.create_dir_all(folder, MODE_DIRECTORY);

@@ -1,6 +1,6 @@
-//! `mintmark cluster settings`: what holds for every server, and changing it.
+//! `mintmark cluster settings`: shows and changes the cluster-wide settings.
 //!
-//! Always: only what a flag names changes; whether the values fit together, the cluster decides.
+//! Only settings given as flags are changed. The cluster validates them together.
 
 use ca_server::cluster::settings::{
     RETENTION_FOREVER, SettingChange, diff_settings, to_key_values,
@@ -65,7 +65,7 @@ pub struct SettingsArgs {
     provider: ProviderArgs,
 }
 
-/// What signs JWT-SVIDs.
+/// The value of `--jwt-key`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct JwtKeyArg(JwtKey);
 
@@ -82,7 +82,7 @@ impl std::str::FromStr for JwtKeyArg {
     }
 }
 
-/// How long something is kept.
+/// A retention period in seconds, or 0 for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RetentionArg(u64);
 
@@ -151,7 +151,7 @@ impl SettingsArgs {
     }
 }
 
-/// The settings, as programs read them; lifetimes in seconds.
+/// The machine-readable settings, with TTLs in seconds.
 #[derive(Debug, Serialize)]
 pub struct SettingsDocument {
     ca_ttl: u64,
@@ -166,19 +166,19 @@ pub struct SettingsDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     jwt_key_life: Option<u64>,
     development: bool,
-    /// In seconds; 0: for ever.
+    /// In seconds, or 0 for no limit.
     audit_keep_issuances: u64,
     audit_keep_denials: u64,
     audit_keep_changes: u64,
     revision: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     oidc: Option<ProviderDocument>,
-    /// For people: each that is set, as it stands in a server's file.
+    /// The settings in configuration file syntax, for terminal output.
     #[serde(skip)]
     pub lines: String,
 }
 
-/// Where people sign in.
+/// The identity provider's settings.
 #[derive(Debug, Serialize)]
 struct ProviderDocument {
     issuer: String,
@@ -238,7 +238,6 @@ impl From<&Settings> for SettingsDocument {
 struct AnswerDocument {
     #[serde(flatten)]
     settings: SettingsDocument,
-    /// What this command changed.
     changed: Vec<ChangeDocument>,
 }
 
@@ -292,7 +291,7 @@ pub async fn run(
     context.output.print_item(&document, &fields)
 }
 
-/// What follows from another issuer. Services outside compare it letter by letter.
+/// Returns warnings for a changed issuer, which external services compare exactly.
 fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     if before != after && !before.is_empty() {

@@ -1,6 +1,5 @@
-//! `mintmark cluster witnesses`: who cosigns the audit log, and changing that.
-//!
-//! Always: only what a flag names changes.
+//! `mintmark cluster witnesses`: shows and changes the witnesses of the audit log. Only settings given as flags are
+//! changed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,13 +57,13 @@ impl From<Mode> for WitnessMode {
     }
 }
 
-/// How the witnesses stand, as programs read it; durations in seconds.
+/// The machine-readable witness status, with durations in seconds.
 #[derive(Debug, Serialize)]
 struct WitnessesDocument {
     mode: &'static str,
     limit: u64,
     grace: u64,
-    /// What the operators of witnesses need.
+    /// The log's public key, which witness operators need.
     log_vkey: String,
     policy: String,
     #[serde(skip_serializing_if = "Option::is_none")]
