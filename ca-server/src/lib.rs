@@ -1,9 +1,8 @@
-//! The replicated trust-domain state and the authority that signs from it, with every server API.
+//! The CA server: the replicated trust-domain state, the authority that signs from it, and all server APIs.
 //!
-//! Always: nothing is signed that is not in the replicated log; identity comes from the state, never
-//! from a request; the machine is reached through `mintmark_runtime::host::Host` only.
-//!
-//! Not here: arguments of a process (`main`, the `mintmark` command).
+//! - Nothing is signed unless it is in the replicated log.
+//! - Identities come from the state, never from a request.
+//! - All access to the host goes through `mintmark_runtime::host::Host`.
 
 #![allow(
     missing_docs,

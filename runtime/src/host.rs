@@ -1,9 +1,7 @@
-//! Everything that makes two runs of the same program differ, in one value.
+//! All sources of nondeterminism in one value: wall time, randomness, network and disk.
 //!
-//! Responsible for handing wall time, randomness, network and disk from `main` (or a simulator)
-//! to the parts that need them. Always holds: nothing else in the workspace reaches the machine.
-//! Not here: monotonic time, which is `tokio::time` (it can be paused), and tasks
-//! ([`crate::task::Tasks`]).
+//! `main` or a simulator passes it to the components, and nothing else in the workspace accesses the machine. Monotonic
+//! time comes from `tokio::time`, which can be paused, and tasks from [`crate::task::Tasks`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,10 +14,10 @@ use crate::disk::{Disk, OsDisk};
 use crate::network::{Network, OsNetwork};
 use crate::task::Executor;
 
-/// The machine as seen by a daemon. A clone shares everything.
+/// A daemon's access to its machine. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Wall time, and how long the machine slept.
+    /// Wall time, and time spent in suspend.
     pub clock: Arc<dyn Clock>,
     /// Randomness for ids, serials, tokens and jitter.
     pub entropy: Arc<dyn Entropy>,
@@ -30,7 +28,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// The machine we run on.
+    /// Returns the real machine.
     #[must_use]
     pub fn os() -> Self {
         Self {
@@ -47,7 +45,7 @@ impl Host {
         self.network.priority_executor()
     }
 
-    /// What the machine is called, if it has a name of its own. Anybody who runs it can change that.
+    /// Returns the host name, unless it is empty or `localhost`. The machine's administrator can change it freely.
     #[must_use]
     pub fn machine_name(&self) -> Option<String> {
         let name = self.disk.read(Path::new("/proc/sys/kernel/hostname"));

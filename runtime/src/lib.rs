@@ -1,9 +1,8 @@
-//! Everything a process needs from its machine: network, disk, Unix peers, tasks, drain,
-//! readiness, TLS streams, gRPC and HTTP serving, configuration files, logs, metrics, signals.
+//! Operating system and process support: network, disk, Unix peers, tasks, draining, readiness, TLS streams, gRPC and
+//! HTTP serving, configuration files, logs, metrics and signals.
 //!
-//! Responsible for being the only crate that touches sockets, files, threads and the process.
-//! Always holds: whatever makes two runs differ comes through [`host::Host`], so a simulator can
-//! replace it. Not here: any rule of the trust domain, any wire format.
+//! This is the only crate that touches sockets, files, threads and the process. All nondeterminism enters through
+//! [`host::Host`], so that a simulator can replace it.
 
 pub mod accounts;
 pub mod backoff;

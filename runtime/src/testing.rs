@@ -1,10 +1,12 @@
-//! The test kit: a machine that lives in one process and needs no permissions, and the suites that every
-//! implementation of a seam must pass.
+//! Test support: an in-process host that needs no privileges, and conformance suites for the disk and network
+//! abstractions.
 //!
-//! Responsible for [`MemoryHost`] with its [`MemoryNetwork`] and its disk, [`disk::SimDisk`], which can lose power,
-//! fail and rot; [`FakeKubernetesApi`] and [`FakeIdentityProvider`] for those that ask one. Always holds: a fake behaves like the machine wherever the
-//! suite looks; nothing of this is in a build without the feature `testing`. Not here: faults of the network, which the
-//! simulator brings.
+//! [`MemoryHost`] has a [`MemoryNetwork`] and a [`disk::SimDisk`], which can lose power, fail and corrupt data.
+//! [`FakeKubernetesApi`] and [`FakeIdentityProvider`] replace external services. Network faults come from the
+//! simulator.
+//!
+//! The fakes behave like the real machine in everything that the suites check. This module is built only with the
+//! `testing` feature.
 
 mod captured_log;
 pub mod disk;

@@ -1,8 +1,4 @@
-//! Committed leaves of this server, for readers.
-//!
-//! Always: readers hold no lock of the state while they read.
-//!
-//! Not here: the store, and fetching what is absent (both `mintmark_consensus`).
+//! Exposes this server's committed leaves to readers, which hold no state lock while they read.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -12,12 +8,10 @@ use mintmark_state::State;
 
 use super::tail::{CommittedLeaves, LeavesError, LogHead};
 
-/// Leaves of the log that this server applies.
 #[derive(Debug, Clone)]
 pub struct CommittedLog(Consensus<State>);
 
 impl CommittedLog {
-    /// The leaves behind this handle.
     #[must_use]
     pub fn new(consensus: Consensus<State>) -> Self {
         Self(consensus)
@@ -46,7 +40,7 @@ impl CommittedLeaves for CommittedLog {
                 return;
             }
             if applied.changed().await.is_err() {
-                // Consensus has ended: the log never grows again.
+                // Consensus has stopped, so the log will not grow again.
                 std::future::pending::<()>().await;
             }
         }

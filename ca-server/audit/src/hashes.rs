@@ -1,11 +1,8 @@
-//! Hashes of the tree's nodes, as they were when the leaves were appended.
+//! Records the hashes of the audit tree's nodes as leaves are appended, in C2SP tlog-tiles format.
 //!
-//! Always: they are kept apart from the leaves, so that a leaf that is altered later can be named; at
-//! the end of the log they hash to the root of the replicated state, or are not recorded; a record is
-//! a tile of C2SP tlog-tiles. Recording follows the log at a distance of less than a second and never
-//! holds it up.
-//!
-//! Not here: the leaves (`mintmark_consensus::store`), and the root that counts (`mintmark_state`).
+//! - Hashes are stored separately from the leaves, so that a leaf altered later can be identified.
+//! - At the head of the log, they are recorded only if they match the root in the replicated state.
+//! - Recording lags the log by less than a second and never blocks it.
 
 mod tile_tables;
 
@@ -44,47 +41,42 @@ pub const HASHES_FILE: &str = "hashes.redb";
 const META: NamedTable = NamedTable::new("meta");
 const FRONTIER: &str = "frontier";
 
-/// New leaves are recorded together when they are this old: each record costs two syncs of a disk
-/// that has a log to write.
+/// How long new leaves are batched before recording. Each write costs two syncs on the disk that also holds the Raft
+/// log.
 const LINGER: Duration = Duration::from_millis(500);
-/// Pause before absent leaves are asked for again.
+/// Delay before retrying missing leaves.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Why hashes are not recorded, or cannot be read.
 #[derive(Debug, Error)]
 pub enum HashesError {
     #[error("the hashes of the audit log cannot be read or written")]
     Store(#[from] StoreError),
-    /// The leaves cannot be read.
     #[error("the audit leaves cannot be read")]
     Leaves(#[from] LeavesError),
-    /// The leaves here do not hash to the replicated root.
+    /// The local leaves do not hash to the replicated root.
     #[error("the first {size} audit leaves of this server are not those of the cluster")]
     Diverged {
-        /// So many leaves.
         size: u64,
     },
     /// Not all of these leaves have hashes yet.
     #[error("hashes of {size} leaves are not recorded yet")]
     NotRecorded {
-        /// So many leaves.
         size: u64,
     },
-    /// A proof cannot be made.
     #[error("the proof cannot be made")]
     Proof(#[source] ProofError),
 }
 
-/// That a leaf is in the tree.
+/// Proof that a leaf is in the tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InclusionProof {
-    /// Siblings on the way up, nearest first.
+    /// Sibling hashes, from the leaf to the root.
     pub hashes: Vec<Hash>,
     /// Root of the tree.
     pub root: Hash,
 }
 
-/// Recorded hashes. A clone shares them.
+/// The recorded hashes. Clones share the store.
 #[derive(Debug, Clone)]
 pub struct HashStore(Arc<Shared>);
 
@@ -94,7 +86,7 @@ struct Shared {
     disk: Arc<dyn Disk>,
     edge: Mutex<TreeEdge>,
     size: watch::Sender<u64>,
-    /// Held while tiles go to disk.
+    /// Serializes writes of tiles.
     writing: tokio::sync::Mutex<()>,
 }
 
@@ -106,10 +98,10 @@ struct TreeEdge {
 }
 
 impl HashStore {
-    /// Opens or creates the file. Blocks.
+    /// Opens or creates the file. This call blocks.
     ///
     /// # Errors
-    /// When the file cannot be used or is damaged.
+    /// Fails if the file is unusable or damaged.
     pub fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StoreError> {
         let database = ChecksummedDatabase::open(
             &*disk,
@@ -128,10 +120,10 @@ impl HashStore {
         })))
     }
 
-    /// Opens or creates the file in a folder.
+    /// Opens or creates the file in a directory.
     ///
     /// # Errors
-    /// When the file cannot be used or is damaged.
+    /// Fails if the file is unusable or damaged.
     pub async fn open_in(disk: Arc<dyn Disk>, folder: &Path) -> Result<Self, StoreError> {
         let path = folder.join(HASHES_FILE);
         let opening = Arc::clone(&disk);
@@ -152,15 +144,15 @@ impl HashStore {
         let _ = sizes.wait_for(|now| *now >= size).await;
     }
 
-    /// Waits until the disk refuses a write.
+    /// Waits until a write fails with a disk error.
     pub async fn wait_for_failure(&self) -> StoreError {
         self.0.database.wait_for_failure().await
     }
 
-    /// Records the leaves that follow. With `head`, they reach to it and have to hash to its root.
+    /// Records the hashes of the next leaves. If `head` is given, they must end at it and match its root.
     ///
     /// # Errors
-    /// When they do not, or the disk fails.
+    /// Fails on a root mismatch or a disk error.
     async fn append(
         &self,
         leaves: &[Bytes],
@@ -194,10 +186,10 @@ impl HashStore {
         Ok(())
     }
 
-    /// Proves that a leaf is among the first `size`.
+    /// Proves that a leaf is included in the tree of `size` leaves.
     ///
     /// # Errors
-    /// When it is not, or so many are not recorded.
+    /// Fails if `index` is out of range, or fewer than `size` hashes are recorded.
     pub async fn prove_inclusion(
         &self,
         index: u64,
@@ -220,10 +212,10 @@ impl HashStore {
         self.run(prove).await?.map_err(HashesError::Proof)
     }
 
-    /// Proves that the first `old_size` leaves are the beginning of the first `size`.
+    /// Proves that the tree of `old_size` leaves is a prefix of the tree of `size` leaves.
     ///
     /// # Errors
-    /// When so many are not recorded.
+    /// Fails if fewer than `size` hashes are recorded.
     pub async fn prove_consistency(
         &self,
         old_size: u64,
@@ -243,10 +235,10 @@ impl HashStore {
         self.run(prove).await?.map_err(HashesError::Proof)
     }
 
-    /// The bytes of a tile whose first `width` hashes are recorded.
+    /// Returns the first `width` hashes of a tile.
     ///
     /// # Errors
-    /// When it is not there so wide, or the disk fails.
+    /// Fails if the tile has fewer, or on a disk error.
     pub async fn tile(&self, level: u8, number: u64, width: u16) -> Result<Vec<u8>, StoreError> {
         let database = Arc::clone(&self.0.database);
         self.run(move || {
@@ -337,7 +329,7 @@ impl TreeEdge {
             if width > 0 {
                 let tile =
                     read_tile(reading, level, number)?.ok_or_else(|| missing(level, number))?;
-                // Written together with the frontier, so exactly as wide.
+                // The tile is written together with the frontier, so their widths must match.
                 if tile.len() as u64 != width {
                     return Err(damaged(format!("tiles/{}", key(level, number))));
                 }
@@ -348,7 +340,7 @@ impl TreeEdge {
         Ok(edge)
     }
 
-    /// Appends a leaf's hash; puts the tiles that change into `changed`.
+    /// Appends a leaf's hash, and adds the modified tiles to `changed`.
     fn push(&mut self, leaf: Hash, changed: &mut BTreeMap<u64, Vec<u8>>) {
         for node in self.frontier.push(leaf) {
             if !node.level.is_multiple_of(TILE_HEIGHT) {
@@ -401,7 +393,7 @@ fn tile_level(level: u8) -> u8 {
     (level / TILE_HEIGHT).min(7)
 }
 
-/// Key of a tile: its level above its number, which has at most 56 bits, for a leaf has at most 64.
+/// Packs a tile's level and number into a key. A 64-bit leaf index leaves at most 56 bits for the number.
 fn key(level: u8, number: u64) -> u64 {
     u64::from(level) << 56 | number
 }
@@ -421,13 +413,12 @@ pub struct HashRecorder {
 }
 
 impl HashRecorder {
-    /// Records the hashes of `leaves` in `hashes`.
     #[must_use]
     pub fn new(leaves: Arc<dyn CommittedLeaves>, hashes: HashStore) -> Self {
         Self { leaves, hashes }
     }
 
-    /// Runs until `shutdown`, or until the leaves turn out not to be those of the cluster.
+    /// Runs until `shutdown`, or until the local leaves diverge from the cluster's.
     pub async fn run(self, shutdown: CancellationToken) {
         let _ = shutdown.run_until_cancelled(self.record()).await;
     }
@@ -444,8 +435,8 @@ impl HashRecorder {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => {
-                    // From here on readers compute hashes from the leaves, and the server keeps serving. Only if
-                    // the disk refused a write does the server end.
+                    // From here on, readers compute hashes from the leaves and the server keeps serving. It stops only
+                    // if a disk write failed.
                     tracing::error!(%error, "hashes of the audit log are no longer recorded");
                     return;
                 }

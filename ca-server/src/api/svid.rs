@@ -1,9 +1,7 @@
 //! SPIRE's `SVID` service.
 //!
-//! Always: an agent's request names entries, and identity, lifetime and names come from them; of a CSR
-//! only the key is used. An administrator's mint is the one exception, and its leaf says so.
-//!
-//! Not here: how an SVID is made (`issuance`).
+//! An agent's request refers to entries, which determine the SPIFFE ID, TTL and DNS names. Only the key is taken from a
+//! CSR. An administrator's mint is the one exception, and is audited as such.
 
 use std::time::Duration;
 
@@ -31,9 +29,7 @@ use crate::server_context::ServerContext;
 /// Implements SPIRE's `SVID` service.
 #[derive(Debug, Clone)]
 pub struct SvidService {
-    /// What every request passes.
     pub guard: RequestGuard,
-    /// Where SVIDs are asked for.
     pub svid_requests: SvidRequestHandler,
 }
 
@@ -55,7 +51,7 @@ impl wire::svid_server::Svid for SvidService {
         let request = request.get_ref();
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         let names = csr.requested_names().clone();
-        // The administrator names the identity in the request, as SPIRE's does.
+        // As in SPIRE, the administrator specifies the identity in the CSR.
         let [id] = names.uris.as_slice() else {
             return Err(ApiError::invalid("csr", "must name exactly one URI").into());
         };
@@ -205,7 +201,7 @@ impl wire::svid_server::Svid for SvidService {
 }
 
 impl SvidService {
-    /// An administrator may mint any workload's identity of our own trust domain.
+    /// Checks that `id` is a workload identity in our trust domain, any of which an administrator may mint.
     fn mintable(&self, id: SpiffeId) -> Result<SpiffeId, ApiError> {
         self.guard.consensus.read(|state| {
             let domain = state
@@ -224,7 +220,7 @@ impl SvidService {
     }
 }
 
-/// SPIRE's agents do not say which revision they have seen.
+/// SPIRE's agents do not report the entry revision that they have seen.
 fn wanted(entry_id: &str) -> RequestedEntry<'_> {
     RequestedEntry {
         entry_id,
@@ -246,7 +242,7 @@ fn ttl(seconds: i32) -> Result<Option<Duration>, ApiError> {
     Ok((seconds > 0).then(|| Duration::from_secs(seconds)))
 }
 
-/// As SPIRE's messages have it.
+/// Converts to SPIRE's wire format.
 #[must_use]
 pub fn x509_to_wire(signed: SignedX509) -> types::X509svid {
     X509SvidRecord {
@@ -258,7 +254,7 @@ pub fn x509_to_wire(signed: SignedX509) -> types::X509svid {
     .into()
 }
 
-/// As SPIRE's messages have it.
+/// Converts to SPIRE's wire format.
 #[must_use]
 pub fn jwt_to_wire(signed: SignedJwt) -> types::Jwtsvid {
     JwtSvidRecord {

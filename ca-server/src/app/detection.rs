@@ -1,8 +1,6 @@
-//! The job that lets detection rules look at the audit log, started with the rules of the site.
+//! Starts the job that runs detection rules over the audit log.
 //!
-//! Always: rules that cannot be read are a trouble that operators see, and all others work meanwhile.
-//!
-//! Not here: the job itself (`mintmark_audit::detection`).
+//! Unreadable rules are reported to operators, and the remaining rules still run.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +15,7 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use crate::job_failures::ServerJob;
 use crate::server_context::ServerContext;
 
-/// Starts the job; `folder` has the rules of the site.
+/// Starts the job, with custom rules from `folder`.
 pub fn start_detection(context: &ServerContext, folder: Option<&Path>, tasks: &Tasks) {
     let (rules, problems) = read_rules(&*context.host.disk, folder);
     for problem in &problems {
@@ -40,7 +38,7 @@ pub fn start_detection(context: &ServerContext, folder: Option<&Path>, tasks: &T
     tasks.spawn("detection", job.run(schedule));
 }
 
-/// Our rules with those of the site, of which one replaces ours by having its name; and what cannot be read.
+/// Returns the built-in and custom rules, and any load errors. A custom rule replaces a built-in one of the same name.
 pub fn read_rules(disk: &dyn Disk, folder: Option<&Path>) -> (Vec<DetectionRule>, Vec<String>) {
     let mut problems = Vec::new();
     let mut rules = builtin_rules().unwrap_or_else(|error| {

@@ -1,10 +1,7 @@
-//! The peer certificate of this server, and the trust-domain keys by which it verifies other servers.
+//! Keeps this server's peer certificate and trusted trust-domain keys in sync with the replicated state.
 //!
-//! Always: both follow the state, and are on disk before the state hears that they are in effect; so a server that
-//! restarts while the trust-domain key is being replaced still finds the others. A state that may be old changes
-//! nothing.
-//!
-//! Not here: how the key is replaced (`mintmark_state::State::key_change`).
+//! Both are saved to disk before they are confirmed to the state, so a server that restarts during a key replacement
+//! can still reach its peers. A possibly stale state changes nothing.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,11 +17,10 @@ use super::peer_tls::{PeerCredentials, PeerTls};
 use crate::server_context::ServerContext;
 use crate::state::State;
 
-/// How often the job looks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl PeerCredentials {
-    /// What the state wants of this server.
+    /// Returns the credentials that the state specifies for this server.
     fn wanted(state: &State, node_id: NodeId) -> Option<Self> {
         let certificate = state.server(node_id)?.peer_certificate.clone();
         let keys: Vec<_> = state
@@ -38,7 +34,8 @@ impl PeerCredentials {
     }
 }
 
-/// The half of a replacement that this server has yet to confirm: whether certificates by the next key are shown.
+/// Returns the phase of a key replacement that this server has yet to confirm: true once certificates from the next key
+/// are presented.
 fn unconfirmed(state: &State, node_id: NodeId) -> Option<bool> {
     let mut waited_for = state.servers_pending_key_change();
     let is_own = waited_for.any(|server| server.node_id == node_id);
@@ -71,7 +68,7 @@ pub async fn update_peer_credentials(
         if half.is_none() && wanted.is_none_or(|wanted| wanted == peers.credentials()) {
             continue;
         }
-        // After a start the state is as old as the log was: others may show and believe something newer.
+        // After a restart the local state may be stale, and peers may already use newer keys.
         if context.consensus.read_index().await.is_err() {
             continue;
         }

@@ -1,10 +1,9 @@
-//! Servers that are the pods of a StatefulSet: how one finds its cluster, and how it leaves when they become fewer.
+//! Cluster discovery and scale-down for servers that run as the pods of a StatefulSet.
 //!
-//! Always: only the first pod creates a cluster, and only while no server has written down that there is one. So a server
-//! that has lost its volume joins the others again. A server that was removed deletes its data: it would be refused with
-//! them for ever. One that a restored cluster refuses keeps them.
-//!
-//! Not here: whom a running server admits (`mintmark_attestation::server_pod`), and who has to leave (`kubernetes::surplus_servers`).
+//! - Only the first pod creates a cluster, and only if no server has recorded that one exists. A server that lost its
+//!   volume therefore rejoins the others.
+//! - A removed server deletes its data, with which it would be rejected forever. A server that a restored cluster
+//!   rejects keeps its data.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,9 +31,9 @@ use crate::state::State;
 
 /// How long a new server waits for the first one. Volumes can take minutes.
 const FIND_CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
-/// Between two looks.
+/// Polling interval for finding the cluster.
 const FIND_PAUSE: Duration = Duration::from_secs(1);
-/// How long a server waits until it has left. The chart gives its pod more time than this.
+/// How long a server waits to be removed. The chart's termination grace period is longer.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default, Deserialize)]
@@ -49,10 +48,10 @@ struct ClusterData {
     trust_domain_key: String,
 }
 
-/// How this server joins the servers that run already; `None` if it runs elsewhere, or is the first.
+/// Returns how this server joins the running servers, or `None` if it is the first or not in a StatefulSet.
 ///
 /// # Errors
-/// When Kubernetes does not say whether there is a cluster, or the first server has not created it in time.
+/// Fails if Kubernetes cannot be queried, or the first server does not create the cluster in time.
 pub async fn discover_join_config(
     host: &Host,
     config: &Config,
@@ -143,15 +142,15 @@ impl ServerPod {
         })
     }
 
-    /// Whether this server has left the cluster because there are to be fewer. Goes on until the leader has removed it:
-    /// without its vote the others could not do that.
+    /// If the StatefulSet was scaled down past this pod, keeps running until the leader has removed it, which may need
+    /// its vote. Returns true if it has left.
     pub async fn leave_if_surplus(&self, consensus: &Consensus) -> bool {
         let set = &self.servers.stateful_set;
         let Some(number) = pod_ordinal(set, &self.name) else {
             return false;
         };
         match count_replicas(&self.api, set).await {
-            // All stop for a while, and come back.
+            // Scaling to zero is a temporary stop, not a removal.
             Ok(0) => return false,
             Ok(replicas) if number < replicas => return false,
             Ok(_) => {}
@@ -178,8 +177,8 @@ impl ServerPod {
         has_left
     }
 
-    /// Whether this server, which others refuse, was removed from the cluster that it knows. A cluster that was restored
-    /// refuses its old servers as well, but one of them may have the only copy of what was lost.
+    /// Returns true if this rejected server was removed from its cluster. A restored cluster also rejects its old
+    /// servers, but one of them may hold the only copy of the lost data.
     pub async fn is_former_member(&self, consensus: &Consensus) -> bool {
         let own = consensus.node_id();
         let (epoch, knows_it, others) = consensus.read(|state: &State| {
@@ -198,9 +197,9 @@ impl ServerPod {
         false
     }
 
-    /// In which epochs the servers are that answer at these addresses.
+    /// Returns the epochs of the servers that respond at these addresses.
     async fn fetch_epochs(&self, addresses: &[String]) -> Vec<u64> {
-        // It may have another key than this server knows.
+        // The cluster's key may differ from the one that this server knows.
         let Ok(Some(pin)) = read_cluster_key(&self.api, &self.servers).await else {
             return Vec::new();
         };

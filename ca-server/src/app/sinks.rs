@@ -1,8 +1,4 @@
-//! The sinks that a configuration names, started.
-//!
-//! Always: each has a task of its own; to those on other machines, the cluster's leader sends.
-//!
-//! Not here: what they do (`mintmark_audit::sink`).
+//! Starts the configured audit sinks, each in its own task. Only the leader sends to remote sinks.
 
 use std::sync::Arc;
 
@@ -23,7 +19,6 @@ use crate::config::sinks::{SinkConfig, SinkTarget};
 use crate::own_svid::OwnSvid;
 use crate::server_context::ServerContext;
 
-/// Starts to copy the log to all of them.
 pub fn start_audit_sinks(
     context: &ServerContext,
     config: &Config,
@@ -96,7 +91,8 @@ fn build(
     (Box::new(sink), Some(Arc::new(members)))
 }
 
-/// The log's own key, which every server can open, and which changes with the log's name.
+/// Derives the ID-hiding secret from the log's key, which every server can unseal and which changes with the log's
+/// origin.
 fn log_secret(context: &ServerContext) -> IdHidingSecret {
     let (consensus, keyring) = (context.consensus.clone(), Arc::clone(&context.keyring));
     IdHidingSecret::new(move || {

@@ -1,22 +1,22 @@
-//! The value of `listen.status_page`: for whom the status page is.
+//! The `listen.status_page` setting.
 
 use std::str::FromStr;
 
 use thiserror::Error;
 
-/// Who may see the status page.
+/// Who may view the status page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum StatusPageAudience {
-    /// Nobody can see the status page.
+    /// The status page is disabled.
     Off,
     /// Callers on this machine.
     #[default]
     Loopback,
-    /// Everybody who can connect to the listener.
+    /// Any caller that can reach the listener.
     Everyone,
 }
 
-/// A value that `listen.status_page` does not have.
+/// An invalid value for `listen.status_page`.
 #[derive(Debug, Error)]
 #[error("is {0:?}, but is one of off, loopback, everyone")]
 pub struct UnknownStatusPageAudience(String);

@@ -1,6 +1,4 @@
-//! `[openid]`: the listener for services that verify JWT-SVIDs.
-//!
-//! Not here: what it serves (`crate::openid`).
+//! The `[openid]` section: the listener for services that verify JWT-SVIDs.
 
 use std::path::PathBuf;
 
@@ -16,17 +14,17 @@ use super::web_certificate_files::WebCertificateFiles;
 pub struct RawOpenId {
     /// `host:port`; default: off.
     pub listen: Option<String>,
-    /// PEM file with the certificate for that address; without it, plain text for a proxy.
+    /// PEM certificate for that address. Without it, the listener serves plaintext for use behind a proxy.
     pub certificate: Option<PathBuf>,
     /// PEM file with its key.
     pub key: Option<PathBuf>,
 }
 
-/// Where the documents are served.
+/// The listener for the discovery documents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenIdListener {
     pub address: Address,
-    /// Without these it speaks plain text, for a proxy that encrypts.
+    /// `None` serves plaintext, for a proxy that terminates TLS.
     pub certificate: Option<WebCertificateFiles>,
 }
 

@@ -1,9 +1,6 @@
-//! How many entries each agent may serve, as limits need it.
+//! Caches the number of entries per agent, for rate limits.
 //!
-//! Always: the entries of an agent are counted once a minute at the most, however often it asks; the memory for the
-//! numbers is bounded.
-//!
-//! Not here: what follows from the numbers (`limits`).
+//! An agent's entries are counted at most once a minute, and the cache is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -12,17 +9,15 @@ use std::time::Duration;
 use mintmark_identity::spiffe_id::SpiffeId;
 use tokio::time::Instant;
 
-/// For how long a number is good enough.
 const COUNT_TTL: Duration = Duration::from_secs(60);
-/// Most agents whose numbers are kept. If there are more, counting starts again.
+/// Maximum number of cached agents. The cache is cleared when it is full.
 const AGENTS_MAX: usize = 16_384;
 
-/// The numbers, by agent.
 #[derive(Debug, Default)]
 pub struct EntryCounts(Mutex<BTreeMap<SpiffeId, (usize, Instant)>>);
 
 impl EntryCounts {
-    /// The number of an agent's entries; `count` is asked if it is not known.
+    /// Returns an agent's entry count, calling `count` on a cache miss.
     pub fn get_or_count(&self, agent: &SpiffeId, count: impl FnOnce() -> usize) -> usize {
         let now = Instant::now();
         let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);

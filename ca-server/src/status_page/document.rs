@@ -1,8 +1,6 @@
-//! The status page as HTML.
+//! Renders the status page as HTML, without I/O.
 //!
-//! Always: pure; every table is written by one function, and every text by [`HtmlWriter::text`].
-//!
-//! Not here: looking things up (`facts`, `recent`).
+//! One function writes all tables, and all text goes through [`HtmlWriter::text`].
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::rotation::{activation_allowed_at, successor_preparation_time};
@@ -16,7 +14,6 @@ use super::recent::AgentRow;
 use super::relative_time::{format_duration, format_relative_time};
 use crate::state::{DECISION_DENIED, authority_kind_name, authority_validity};
 
-/// How a text is to be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CellStyle {
     Plain,
@@ -30,7 +27,7 @@ fn plain(text: impl Into<String>) -> Cell {
     (text.into(), CellStyle::Plain)
 }
 
-/// Something that needs an operator: what, and the next command.
+/// A problem that needs an operator, and the command to run next.
 type Alert = (String, &'static str);
 
 pub fn render_page(page_data: &PageData, style: &'static str, script: &'static str) -> String {
@@ -189,7 +186,7 @@ fn tables(html: &mut HtmlWriter, page_data: &PageData) {
     );
 }
 
-/// A table whose rows become cards where there is no room for columns; without rows, `none` is said.
+/// Writes a table whose rows become cards on narrow screens. An empty table shows `none` instead.
 fn table(
     html: &mut HtmlWriter,
     heading: &'static str,
@@ -311,14 +308,14 @@ fn leaf(leaf: &Leaf, domain: &str, now: Timestamp) -> [Cell; 4] {
         plain(leaf.action.as_str())
     };
     let when = format_relative_time(Timestamp::from_unix_millis(leaf.time_ms), now);
-    // The number of an entry says less than whose it is.
+    // An entry's SPIFFE ID is more informative than its entry ID.
     let entry = leaf.entry.as_ref().map(|entry| entry.spiffe_id.as_str());
     let subject = entry.filter(|id| !id.is_empty()).unwrap_or(&leaf.subject);
     let (subject, actor) = (path(subject, domain), path(&leaf.actor, domain));
     [plain(subject), action, plain(when), plain(actor)]
 }
 
-/// A SPIFFE ID of this trust domain without the name that all of them have; any other text as it is.
+/// Strips our own trust domain from a SPIFFE ID. Other text is returned unchanged.
 fn path<'t>(text: &'t str, domain: &str) -> &'t str {
     let id = text.strip_prefix("spiffe://");
     let path = id.and_then(|id| id.strip_prefix(domain));

@@ -1,6 +1,5 @@
-//! Files that an agent needs until it has joined: the trust bundle, and its join token.
-//!
-//! Always: what this user may not look at is not judged.
+//! Checks the files that an agent needs to join: the trust bundle and the join token. Files that this user cannot
+//! inspect are skipped.
 
 use mintmark_runtime::disk::Disk;
 use node_agent::Config;
@@ -9,9 +8,9 @@ use node_agent::config::AttestationEvidence;
 use super::server_file::{file_problem_and_fix, is_permission_denied};
 use super::{Finding, Severity};
 
-/// What keeps the agent from joining.
+/// Returns the problems that prevent the agent from joining.
 pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
-    // From then on it knows the cluster's authorities, and its key proves who it is.
+    // An agent that has joined has the cluster's bundle, and authenticates with its key.
     if disk
         .exists(&config.data_dir.join("bundle.json"))
         .unwrap_or(true)

@@ -1,6 +1,4 @@
-//! Whether the authorities sign, are replaced in time, and are not relics.
-//!
-//! Always: pure.
+//! Pure checks that the authorities are active, rotate on time, and are not left over from development or a compromise.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::subject::DEVELOPMENT_SUBJECT_MARKER;
@@ -9,10 +7,10 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 
 use super::{Finding, Severity};
 
-/// The next authority signs when a sixth of the life of the last is left. Where an eighth is left, something keeps it.
+/// The next authority activates with a sixth of the current one's lifetime left. With only an eighth left, rotation is
+/// stuck.
 const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
-/// All findings about them.
 pub fn authority_findings(
     authority_list: &ListAuthoritiesResponse,
     status: &Status,

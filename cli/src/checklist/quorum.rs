@@ -1,7 +1,7 @@
-//! Whether enough servers answer, and which have to be started.
+//! Pure checks that enough servers are reachable.
 //!
-//! Always: pure. A server that does not answer is to be started, never to be removed: from here nobody can see whether it is
-//! lost for good, and `mintmark cluster remove` would destroy one that is only down.
+//! The advice for an unreachable server is always to start it, never to remove it. The check cannot tell whether it is
+//! permanently lost, and `mintmark cluster remove` would destroy one that is only down.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use super::{Finding, Severity};
 use crate::cluster_probe::CommitOutcome;
 use crate::service::DaemonRole;
 
-/// Both points. `config_path` is the configuration of this machine's server.
+/// Returns the quorum and server count findings. `config_path` is the local server's configuration.
 pub fn quorum_findings(status: &Status, config_path: &Path) -> [Finding; 2] {
     [quorum(status, config_path), servers(status)]
 }
@@ -65,7 +65,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         .fix(start(&silent, path))
 }
 
-/// Enough voters are reachable, and yet they do not commit.
+/// Returns the finding for a failed commit despite enough reachable voters.
 fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path) -> Finding {
     let fix = match silent_voters {
         [] => "repeat `mintmark doctor` in ten seconds, in case a leader was being elected; if it fails again, follow the \
@@ -78,7 +78,7 @@ fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path)
         .fix(fix)
 }
 
-/// A server that has stopped may have said before what was wrong.
+/// Describes a stopped server, including a full disk from its last health report.
 fn described(member: &Member) -> String {
     let (name, address) = (&member.name, &member.api_address);
     let health = member.health.as_ref();
@@ -89,7 +89,7 @@ fn described(member: &Member) -> String {
     }
 }
 
-/// How the servers on other machines are started.
+/// Returns the advice for starting servers on other machines.
 fn start(silent: &[&Member], path: &Path) -> String {
     let names: Vec<&str> = silent.iter().map(|one| one.name.as_str()).collect();
     let names = names.join(" and ");
@@ -138,7 +138,7 @@ mod tests {
             ..Member::default()
         };
         Status {
-            // A leader that has lost contact does not know that it no longer leads.
+            // An isolated leader does not know that it was deposed.
             leader: 1,
             members: (1..=voters + non_voters).map(member).collect(),
             commit_probe: Some(CommitProbe {
@@ -153,7 +153,7 @@ mod tests {
         quorum(status, Path::new("server.toml"))
     }
 
-    /// The finding for up to five servers when these do not answer.
+    /// Returns the finding for up to five servers, of which `silent` are unreachable.
     fn found(count: u64, silent: &[u64]) -> Finding {
         quorum_of(&cluster(count, 0, silent))
     }

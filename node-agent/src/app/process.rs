@@ -1,6 +1,4 @@
-//! An agent that a configuration file describes, as the work of its process.
-//!
-//! Not here: what every daemon does around its work (`mintmark_runtime::daemon`).
+//! Runs an agent from a configuration file as a daemon process (see `mintmark_runtime::daemon`).
 
 use std::{path::PathBuf, time::Duration};
 
@@ -28,16 +26,16 @@ impl DaemonConfig for Config {
     }
 }
 
-/// Runs an agent in the foreground until a signal ends it, or the `parent` is gone. One for each process.
+/// Runs an agent in the foreground until it receives a signal or `parent_process` exits. Call it once per process.
 ///
 /// # Errors
-/// Why it did not start, or ended.
+/// Returns the startup or runtime failure.
 pub fn run_with_config_file(
     host: Host,
     path: PathBuf,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
-    // Boxed, so that who calls it does not compile the whole agent again.
+    // Boxed, so that the calling crate does not compile the whole agent again.
     async move {
         let read = || load(host.disk.as_ref(), &path);
         let config = read()?;

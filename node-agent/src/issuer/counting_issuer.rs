@@ -1,6 +1,4 @@
-//! An issuer whose answers are counted.
-//!
-//! Always holds: it answers as the one behind it does. Not here: the numbers (`metrics`).
+//! An issuer wrapper that records metrics and passes results through unchanged.
 
 use std::sync::Arc;
 
@@ -12,10 +10,8 @@ use tokio::time::Instant;
 use super::{IssueError, IssuedChain, IssuedToken, SvidIssuer, X509Request};
 use crate::{cache::entries::CachedEntry, metrics::Metrics};
 
-/// Counts what another issuer answers.
 #[derive(Debug)]
 pub struct CountingIssuer<I> {
-    /// The issuer that does the work.
     pub issuer: I,
     pub metrics: Arc<Metrics>,
 }

@@ -1,8 +1,7 @@
-//! Decides when to ask another server as well.
+//! Computes the delay before a hedged request is sent to another server.
 //!
-//! Always holds: never shorter than servers usually take, so that a cluster under load is not asked
-//! twice for everything; bounded, so that no slow day makes the agent wait for dead servers. Within
-//! a call it doubles. Not here: asking (`hedged_call`).
+//! It exceeds the typical response time, so that a loaded cluster does not get every request twice, and is capped, so
+//! that a slow period does not make the agent wait for dead servers. It doubles within a call.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -13,9 +12,9 @@ use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_runtime::backoff::random_fraction;
 use tokio::time::Instant;
 
-/// The shortest; longer than an election should take.
+/// Minimum delay, longer than an election should take.
 const HEDGE_DELAY_MIN: Duration = Duration::from_secs(1);
-/// The longest that a call begins with.
+/// Maximum initial delay of a call.
 const FIRST_HEDGE_DELAY_MAX: Duration = Duration::from_secs(3);
 /// The shortest wait for a server that responds to a health check. A commit across regions takes up to
 /// 1.5 s, and a lost packet or a stalled disk adds to that.
@@ -23,19 +22,19 @@ const RESPONSIVE_DELAY_MIN: Duration = Duration::from_secs(4);
 /// The longest such wait, which leaves half of the call's deadline to another server.
 const RESPONSIVE_DELAY_MAX: Duration = Duration::from_secs(10);
 
-/// How long servers usually take.
+/// A moving average of server response times.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ResponseTimes {
     usual: Duration,
 }
 
 impl ResponseTimes {
-    /// Takes note of how long an answer took. One answer does not make a habit.
+    /// Adds a response time, weighted so that one outlier has little effect.
     pub(super) fn record(&mut self, response_time: Duration) {
         self.usual = self.usual.saturating_mul(3).saturating_add(response_time) / 4;
     }
 
-    /// How long the first server of a call is waited for: twice the usual, within bounds.
+    /// Returns the initial delay: twice the average, within limits.
     pub(super) fn first_delay(self) -> Duration {
         let twice = self.usual.saturating_mul(2);
         twice.clamp(HEDGE_DELAY_MIN, FIRST_HEDGE_DELAY_MAX)
@@ -52,7 +51,7 @@ impl ResponseTimes {
         thrice.clamp(RESPONSIVE_DELAY_MIN, RESPONSIVE_DELAY_MAX)
     }
 
-    /// The waits of one call.
+    /// Returns the delay sequence for one call.
     pub(super) fn delays(self, entropy: Arc<dyn Entropy>) -> HedgeDelays {
         HedgeDelays {
             step: self.first_delay(),
@@ -62,8 +61,8 @@ impl ResponseTimes {
     }
 }
 
-/// The waits of one call: each twice the one before, and up to a quarter more, so that agents whose
-/// server fell silent do not all come to the next one at once.
+/// The delays of one call. Each is twice the previous one plus up to 25% jitter, so that the agents of a failed server
+/// do not all reach the next one at once.
 pub(super) struct HedgeDelays {
     step: Duration,
     entropy: Arc<dyn Entropy>,
@@ -113,13 +112,11 @@ impl HedgeDelays {
         latest.filter(|deadline| *deadline > Instant::now())
     }
 
-    /// The present wait.
     pub(super) fn next_delay(&self) -> Duration {
         let jitter = random_fraction(self.step / 4, draw_u64(self.entropy.as_ref()));
         self.step.saturating_add(jitter)
     }
 
-    /// From now on they are twice as long.
     pub(super) const fn double(&mut self) {
         self.step = self.step.saturating_mul(2);
     }

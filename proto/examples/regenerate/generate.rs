@@ -1,18 +1,14 @@
-//! Turns `proto/` into Rust and into descriptor sets.
+//! Generates Rust code and descriptor sets from `proto/`. `main.rs` writes the output, and `tests/bootstrap.rs` checks
+//! it.
 //!
-//! Responsible for: which files are compiled together and with which options.
-//! Always holds: the same sources give the same bytes; no compiler outside of
-//! cargo is run.
-//! Not here: where the result goes (`main.rs` writes it, `tests/bootstrap.rs`
-//! compares it).
+//! Generation is deterministic and needs no compiler outside of Cargo.
 
 use std::path::{Path, PathBuf};
 
 use prost_types::FileDescriptorSet;
 use tonic_prost_build::Config;
 
-/// Services that SPIRE defines. We answer `Unimplemented` for what we do not
-/// offer, so their traits come with default bodies.
+/// SPIRE's services. Their traits get default methods, so that unsupported calls return `Unimplemented`.
 const SPIRE: &[&str] = &[
     "spire/api/types/types.proto",
     "spire/api/server/agent/v1/agent.proto",
@@ -60,8 +56,8 @@ const MINTMARK: &[&str] = &[
     "mintmark/state/v1/state.proto",
 ];
 
-/// Messages whose `Debug` would print a key or a token: `src/redacted.rs` writes
-/// it by hand. A message stands here for its oneofs too.
+/// Messages whose derived `Debug` would print a key or token, and which `src/redacted.rs` implements instead. An entry
+/// also covers the message's oneofs.
 const SECRET: &[&str] = &[
     ".X509SVID",
     ".JWTSVID",
@@ -92,7 +88,7 @@ const SECRET: &[&str] = &[
     ".mintmark.signin.v1.CreateKeyResponse",
 ];
 
-/// Messages of the Broker API that are those of the Workload API by another name: `tests/wire.rs` compares their fields.
+/// Broker API messages that are identical to Workload API messages. `tests/wire.rs` compares their fields.
 const SAME_AS_WORKLOAD: &[(&str, &str)] = &[
     ("SubscribeToX509SVIDResponse", "X509svidResponse"),
     ("X509SVID", "X509svid"),
@@ -102,10 +98,9 @@ const SAME_AS_WORKLOAD: &[(&str, &str)] = &[
     ("SubscribeToJWTBundlesResponse", "JwtBundlesResponse"),
 ];
 
-/// Who works with messages only does not compile gRPC.
+/// Lets crates that need only the messages skip compiling gRPC.
 const WITH_SERVICES: &str = "#[cfg(feature = \"services\")]";
 
-/// Why generation failed.
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Writes all generated files under `out`.
@@ -153,7 +148,7 @@ fn rust(protos: &Path, files: &[&str], default_stubs: bool, out: &Path) -> Resul
         );
     }
     tonic_prost_build::configure()
-        // Clients are made on a channel of `runtime`, never by a connector of tonic's.
+        // Clients use channels from `runtime`, never tonic's connector.
         .build_transport(false)
         .generate_default_stubs(default_stubs)
         .client_mod_attribute(".", WITH_SERVICES)
@@ -188,7 +183,7 @@ fn use_native_async_traits(code: &str) -> Result<String, Error> {
     Ok(native)
 }
 
-/// Replaces the code that tonic writes for each unary method of a server by a call of `src/unary.rs`, which says why.
+/// Replaces tonic's code for each unary server method with a call into `src/unary.rs`, which explains why.
 fn share_unary_calls(code: &str) -> Result<String, Error> {
     const ARM_START: &str = "\n                \"/";
     const ARM_END: &str = "\n                }";

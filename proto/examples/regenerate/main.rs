@@ -1,8 +1,5 @@
-//! `cargo run -p mintmark-proto --example regenerate`: writes `src/gen`.
-//!
-//! Responsible for: replacing the committed files after a change under `proto/`.
-//! Always holds: what it writes is what `tests/bootstrap.rs` compares with.
-//! Not here: the options of generation (`generate.rs`).
+//! `cargo run -p mintmark-proto --example regenerate`: regenerates `src/gen` after a change under `proto/`.
+//! `tests/bootstrap.rs` checks that the committed files match.
 
 mod generate;
 

@@ -1,26 +1,25 @@
 //! Caches one value per connection for its next request.
 //!
-//! Responsible for one place to keep it in. Always holds: a note ends with its connection, and no other
-//! connection sees it. Not here: what is noted, and for how long it is true.
+//! The value is dropped with its connection, and is never visible to another.
 
 use std::any::Any;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The notes on one connection: one at a time. A clone shares them.
+/// Holds one cached value for a connection. Clones share it.
 #[derive(Clone, Default)]
 pub struct ConnectionCache(Arc<Mutex<Option<CachedValue>>>);
 
 type CachedValue = Arc<dyn Any + Send + Sync>;
 
 impl ConnectionCache {
-    /// The note, if there is one of this type.
+    /// Returns the cached value if it has type `T`.
     #[must_use]
     pub fn get<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
         self.lock().clone()?.downcast().ok()
     }
 
-    /// Takes a note in place of the last one.
+    /// Replaces the cached value.
     pub fn set<T: Send + Sync + 'static>(&self, value: Arc<T>) {
         *self.lock() = Some(value);
     }

@@ -1,7 +1,5 @@
-//! What is counted on a listener.
-//!
-//! Always holds: labels are words of ours, never anything that a peer chooses. Not here: the limits
-//! whose effect is counted ([`super::admission`]).
+//! Listener metrics, including the effects of the limits in [`super::admission`]. No label has a value that a peer
+//! could choose.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,13 +7,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Which bound was reached.
+/// The limit that was reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RefusalLabels {
     reason: &'static str,
 }
 
-/// What happened on a listener. A clone counts into the same numbers.
+/// The metrics of one listener. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerMetrics {
     /// Connections open now.
@@ -33,7 +31,7 @@ pub struct ListenerMetrics {
 }
 
 impl ListenerMetrics {
-    /// Registers the numbers, usually under a sub-registry that names the listener.
+    /// Registers the metrics, usually in a sub-registry that names the listener.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("connections_open", "Open connections", self.open.clone());
         let help = "Connections accepted";
@@ -57,8 +55,8 @@ impl ListenerMetrics {
         registry.register("requests_refused", help, refused);
     }
 
-    /// Connections closed so far because this bound was reached: `listener`, `handshakes`, `address`,
-    /// `no_certificate`, `identity`, `user`, `user_range`, or `overload` for a handshake that waited too long.
+    /// Returns the number of connections closed for `reason`: `listener`, `handshakes`, `address`, `no_certificate`,
+    /// `identity`, `user`, `user_range`, or `overload` for a handshake that waited too long.
     #[must_use]
     pub fn connections_refused(&self, reason: &'static str) -> u64 {
         self.connections_refused
@@ -66,8 +64,8 @@ impl ListenerMetrics {
             .get()
     }
 
-    /// Requests refused so far because they were `too_large` or `too_slow`, or because this party had too
-    /// many under way: the bounds are those of connections, and `connection` itself.
+    /// Returns the number of requests rejected for `reason`: `too_large`, `too_slow`, or the name of an exceeded memory
+    /// quota. The quota names are those for connections, plus `connection`.
     #[must_use]
     pub fn requests_refused(&self, reason: &'static str) -> u64 {
         self.requests_refused

@@ -1,7 +1,7 @@
-//! What every [`Disk`] must do.
+//! The conformance suite for [`Disk`] implementations.
 //!
-//! Responsible for the conformance suite of the disk seam. Always holds: it uses only files below
-//! the folder it is given. Not here: durability, which only a simulator or a power cut can test.
+//! It uses only files under the given directory. Durability is not covered, since testing it needs a simulator or a
+//! power cut.
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,
@@ -15,7 +15,7 @@ use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use crate::disk::{Disk, MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC, MODE_SECRET};
 
-/// Runs the suite in `root`, an existing empty folder.
+/// Runs the suite in `root`, an existing empty directory.
 pub async fn disk_conformance(disk: &dyn Disk, root: &Path) {
     whole_files(disk, root);
     appending(disk, root);
@@ -23,7 +23,7 @@ pub async fn disk_conformance(disk: &dyn Disk, root: &Path) {
     locks(disk, root);
     stores(disk, root);
     assert_eq!(disk.run(|| 7).await.unwrap(), 7);
-    // Nothing but what was asked for: no temporary files stay behind.
+    // No temporary files are left behind.
     assert_eq!(
         disk.list(root).unwrap(),
         ["a", "file", "journal", "lock", "store"]

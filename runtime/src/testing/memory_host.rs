@@ -1,8 +1,7 @@
-//! A whole machine in memory.
+//! An in-memory [`Host`] whose parts a test can access: a clock that follows tokio's paused time, seeded randomness,
+//! and a fake network and disk.
 //!
-//! Responsible for a [`Host`] whose parts a test can reach: time that follows tokio's (paused)
-//! clock, randomness from a seed, fakes of network and disk. Always holds: two hosts of the same
-//! seed and time behave the same. Not here: faults, but for those of the disk.
+//! Two hosts with the same seed and start time behave identically. Only the disk injects faults.
 
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ pub struct ElapsedClock {
 }
 
 impl ElapsedClock {
-    /// A clock that shows `start` now.
+    /// Creates a clock that currently reads `start`.
     #[must_use]
     pub fn new(start: Timestamp) -> Self {
         Self {
@@ -38,12 +37,12 @@ impl Clock for ElapsedClock {
     }
 }
 
-/// The parts of a machine in memory. A clone shares everything.
+/// The parts of an in-memory host. Clones share state.
 #[derive(Clone, Debug)]
 pub struct MemoryHost {
     /// Follows `tokio::time`.
     pub clock: ElapsedClock,
-    /// From a seed.
+    /// Seeded randomness.
     pub entropy: Arc<SeededEntropy>,
     /// As used by process 1 of user 0; see [`MemoryNetwork::for_process`].
     pub network: MemoryNetwork,
@@ -52,7 +51,7 @@ pub struct MemoryHost {
 }
 
 impl MemoryHost {
-    /// A machine on which it is `start` now.
+    /// Creates a host whose clock currently reads `start`.
     #[must_use]
     pub fn new(start: Timestamp, seed: u64) -> Self {
         Self {
@@ -63,7 +62,7 @@ impl MemoryHost {
         }
     }
 
-    /// The machine as a daemon takes it.
+    /// Returns the [`Host`] to pass to a daemon.
     #[must_use]
     pub fn host(&self) -> Host {
         Host {

@@ -1,8 +1,7 @@
-//! A network in memory, with made-up local processes.
+//! An in-memory [`Network`] with fake local processes.
 //!
-//! Responsible for the behaviour of [`Network`] without sockets. Always holds: clones share their
-//! listeners; a connection carries the credentials of the [`MemoryProcess`] that opened it.
-//! Not here: delay, loss and partitions.
+//! Clones share their listeners, and a connection carries the credentials of the [`MemoryProcess`] that opened it.
+//! Delay, loss and partitions are not modelled.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,12 +21,11 @@ use crate::unix::{self, ProcessLiveness, SOCKET_PATH_LEN_MAX};
 pub struct MemoryNetwork {
     shared: Arc<Mutex<Shared>>,
     process: MemoryProcess,
-    /// Where its TCP connections come from.
+    /// The source address of its TCP connections.
     address: IpAddr,
 }
 
-/// A made-up local process: the one that connects through
-/// [`MemoryNetwork::for_process`]. A clone is the same process.
+/// A fake local process that connects through [`MemoryNetwork::for_process`]. Clones refer to the same process.
 #[derive(Clone, Debug)]
 pub struct MemoryProcess {
     pid: u32,
@@ -57,8 +55,8 @@ impl MemoryProcess {
         }
     }
 
-    /// Ends the process: its peers see that at once. Its connections stay open, as they do when a
-    /// dead process has passed its sockets on.
+    /// Marks the process as dead, which its peers see immediately. Its connections stay open, as if it had passed its
+    /// sockets on.
     pub fn kill(&self) {
         self.alive.0.store(false, Ordering::SeqCst);
     }
@@ -88,7 +86,7 @@ enum Key {
 struct Entry {
     id: u64,
     queue: mpsc::Sender<(BoxedStream, ConnectionPeer)>,
-    /// Who made the socket, and its mode; only for Unix sockets.
+    /// Owner and mode of a Unix socket.
     owner: u32,
     mode: u32,
 }
@@ -99,7 +97,7 @@ const DYNAMIC_PORT_MIN: u16 = 49152;
 /// Connections that wait to be accepted, as a kernel's default backlog.
 const BACKLOG: usize = 128;
 
-/// Bytes under way in each direction.
+/// Bytes in flight in each direction.
 const BUFFER_LEN: usize = 64 * 1024;
 
 type BoxedStream = tokio::io::DuplexStream;
@@ -196,7 +194,7 @@ impl Shared {
     }
 }
 
-/// `localhost` and 127.0.0.1 are one place.
+/// Normalizes `localhost` to 127.0.0.1.
 fn place(address: &Address) -> Address {
     if address.host() == "localhost" {
         SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())).into()
@@ -242,7 +240,7 @@ impl Network for MemoryNetwork {
             .cloned();
         let entry = entry.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         let uid = self.process.uid;
-        // Groups are left out: owner, everybody, and root.
+        // Only the owner and other bits are modelled, plus root. Groups are not.
         let write = if uid == entry.owner { 0o200 } else { 0o002 };
         if uid != 0 && entry.mode & write == 0 {
             return Err(io::ErrorKind::PermissionDenied.into());

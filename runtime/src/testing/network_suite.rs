@@ -1,8 +1,7 @@
-//! What every [`Network`] must do.
+//! The conformance suite for [`Network`] implementations.
 //!
-//! Responsible for the conformance suite of the network seam. Always holds: it listens on free
-//! loopback ports and on sockets below the folder it is given. Not here: modes and stale sockets,
-//! which only real files have.
+//! It listens only on free loopback ports and on sockets under the given directory. File modes and stale sockets are
+//! not covered, since they need real files.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
@@ -17,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, SocketPermissions};
 
-/// Runs the suite; `directory` is an existing empty folder with a short path.
+/// Runs the suite in `directory`, which must exist, be empty, and have a short path.
 pub async fn network_conformance(network: &dyn Network, directory: &Path) {
     tcp(network).await;
     unix(network, directory).await;
@@ -65,7 +64,7 @@ async fn unix(network: &dyn Network, directory: &Path) {
     assert_eq!(error.kind(), ErrorKind::AddrInUse);
     assert!(error.to_string().contains("a.sock"), "{error}");
 
-    // The attempt to listen twice may have left a connection behind that asked who listens.
+    // The second attempt to listen may have left a probe connection in the backlog.
     let client = network.connect_unix(&path).await.unwrap();
     let (client, server, peer) = meet(client, &mut *listener).await;
     match peer {

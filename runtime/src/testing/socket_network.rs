@@ -1,6 +1,5 @@
-//! TLS over a Unix socket, for channels that speak it over TCP only.
-//!
-//! Always holds: whatever address is dialled, the one socket answers. Not here: listening.
+//! Routes every TCP connection to one Unix socket, so that channels that support TLS only over TCP can use it.
+//! Listening is not supported.
 
 use std::io;
 use std::path::{Path, PathBuf};

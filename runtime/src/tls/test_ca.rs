@@ -1,7 +1,4 @@
-//! A throw-away certificate authority for tests.
-//!
-//! Always holds: nothing made here outlives the test. Not here: SPIFFE identities; this crate
-//! only moves certificates, `mintmark_identity` judges them.
+//! A throwaway CA for tests. It issues plain certificates, not SPIFFE identities, which `mintmark_identity` handles.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -31,13 +28,12 @@ impl TestCa {
         (vec![leaf.der().clone()], key.into())
     }
 
-    /// What a client of this name shows.
+    /// Issues a certificate for a client with this name.
     #[cfg(test)]
     pub(crate) fn certificate(&self, name: &str) -> CertificateDer<'static> {
         self.leaf(name).0.remove(0)
     }
 
-    /// What vouches for all that it signed.
     pub(crate) fn root(&self) -> CertificateDer<'static> {
         self.0.der().clone()
     }

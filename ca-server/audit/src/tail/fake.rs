@@ -17,7 +17,7 @@ pub(crate) struct FakeLog {
     leaves: Mutex<Vec<Bytes>>,
     size: watch::Sender<u64>,
     absent: Mutex<Option<u64>>,
-    /// Leaves that are counted and not stored yet, one fewer after each read.
+    /// Number of leaves that are counted but not yet stored. Each read decrements it.
     unstored: Mutex<u64>,
     /// Leaves that were read so far.
     read: AtomicU64,
@@ -63,19 +63,19 @@ impl FakeLog {
         self.size.send_replace(leaves.len() as u64);
     }
 
-    /// Appends one leaf of a test's own.
+    /// Appends a custom leaf.
     pub(crate) fn append_leaf(&self, leaf: &Leaf) {
         let mut leaves = self.leaves.lock().unwrap();
         leaves.push(leaf.encode_to_vec().into());
         self.size.send_replace(leaves.len() as u64);
     }
 
-    /// Replaces a stored leaf, as somebody with a hex editor would.
+    /// Overwrites a stored leaf, to simulate tampering.
     pub(crate) fn replace_bytes(&self, index: usize, bytes: &'static [u8]) {
         self.leaves.lock().unwrap()[index] = Bytes::from_static(bytes);
     }
 
-    /// Leaves that were read since this was asked last.
+    /// Returns and resets the number of leaves read.
     pub(crate) fn take_read_count(&self) -> u64 {
         self.read.swap(0, Ordering::Relaxed)
     }

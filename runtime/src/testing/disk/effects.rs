@@ -1,7 +1,4 @@
-//! What a machine does to the world, numbered.
-//!
-//! Always: reading is no effect; numbers run on over all lives of the machine. Not here: the power that goes
-//! in one of them (`super::disk_model`).
+//! Numbers a machine's externally visible effects. Reads do not count, and numbering continues across restarts.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +10,13 @@ pub struct MachineEffects {
 }
 
 impl MachineEffects {
-    /// How many there were: the number of the next one.
+    /// Returns the total count, which is also the number of the next effect.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The numbers of those of a kind: of what was done to one file, or sent to one place.
+    /// Returns the effect numbers by kind, such as writes to one file or sends to one destination.
     pub fn kinds(&self) -> impl Iterator<Item = (&String, &[u64])> {
         self.kinds.iter().map(|(kind, numbers)| (kind, &**numbers))
     }
@@ -28,7 +25,7 @@ impl MachineEffects {
     pub(super) fn count(&mut self, kind: &str) -> u64 {
         let number = self.total;
         self.total += 1;
-        // Temporary files and ports have a number of their own each time.
+        // Strip digits, which differ for every temporary file and port.
         let kind = kind.replace(|letter: char| letter.is_ascii_digit(), "");
         self.kinds.entry(kind).or_default().push(number);
         number
