@@ -71,6 +71,7 @@ pub enum FatalAgentError {
         code::JOIN_TOKEN_REFUSED
     )]
     Refused {
+        /// The server's error message.
         reason: String,
     },
     #[error(

@@ -44,6 +44,7 @@ pub enum StartError {
     #[error("{}: {} cannot be used", code::DISK, path.display())]
     Disk {
         path: PathBuf,
+        /// The operating system's error.
         source: io::Error,
     },
     #[error("{}: another agent uses {}", code::DATA_DIR_FOREIGN, path.display())]

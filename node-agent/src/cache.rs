@@ -31,7 +31,7 @@ pub mod state;
 pub mod subscriptions;
 pub mod svids;
 
-/// The agent's cache. A clone is another handle of the same cache.
+/// The agent's cache. Clones share state.
 #[derive(Clone, Debug)]
 pub struct AgentCache {
     state: Arc<watch::Sender<Arc<AgentState>>>,
@@ -41,7 +41,6 @@ pub struct AgentCache {
 }
 
 impl AgentCache {
-    /// A cache that starts from this state.
     #[must_use]
     pub fn new(state: AgentState) -> Self {
         Self {
@@ -57,13 +56,12 @@ impl AgentCache {
         Arc::clone(&self.state.borrow())
     }
 
-    /// Follows the state.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<AgentState>> {
         self.state.subscribe()
     }
 
-    /// Follows the part of the state that a workload with these selectors can see.
+    /// Subscribes to the part of the state that a workload with these selectors can see.
     #[must_use]
     pub fn subscribe(&self, selectors: Selectors) -> StateSubscription {
         StateSubscription::new(self.clone(), selectors)
@@ -78,7 +76,7 @@ impl AgentCache {
     /// Like [`Self::update`], but a failed change has no effect.
     ///
     /// # Errors
-    /// The closure's own.
+    /// Returns the closure's error.
     pub fn try_update<R, E>(
         &self,
         change: impl FnOnce(&mut AgentState) -> Result<R, E>,
@@ -101,13 +99,13 @@ impl AgentCache {
         result.expect("the closure ran")
     }
 
-    /// The entries that streams want now.
+    /// Returns the entries that open streams currently request.
     #[must_use]
     pub fn requested_entries(&self) -> BTreeSet<EntryId> {
         self.requests.lock().streams.keys().cloned().collect()
     }
 
-    /// Declares that a stream wants these entries until the returned value is dropped.
+    /// Registers a stream's demand for these entries until the returned guard is dropped.
     #[must_use]
     pub fn request_svids(&self, ids: impl IntoIterator<Item = EntryId>) -> SvidRequestGuard {
         let ids: BTreeSet<EntryId> = ids.into_iter().collect();
@@ -142,7 +140,7 @@ impl AgentCache {
         self.requests.waker.wait().await;
     }
 
-    /// Reads or changes what is known of attempts to issue.
+    /// Gives access to the running and failed issuance attempts.
     pub fn with_progress<R>(&self, access: impl FnOnce(&mut IssuanceProgress) -> R) -> R {
         access(
             &mut self
@@ -152,13 +150,13 @@ impl AgentCache {
         )
     }
 
-    /// The last problem with issuing for an entry, if it is still unsolved.
+    /// Returns an entry's last issuance failure, if it is unresolved.
     #[must_use]
     pub fn last_failed_attempt(&self, id: &EntryId) -> Option<FailedIssuance> {
         self.with_progress(|progress| progress.attempts.get(id).cloned())
     }
 
-    /// Notes that streams have heard of all entries that ended by `now`.
+    /// Records that streams have been notified of all entry expiries up to `now`.
     pub fn mark_entry_expiries_notified(&self, now: Timestamp) {
         self.update(|state| state.entry_expiry_notified_until = now);
     }
@@ -183,7 +181,7 @@ impl SvidRequests {
     }
 }
 
-/// A stream's wish for entries; dropping it ends the wish.
+/// A stream's demand for entries, released on drop.
 #[derive(Debug)]
 pub struct SvidRequestGuard {
     requests: Arc<SvidRequests>,
@@ -191,7 +189,7 @@ pub struct SvidRequestGuard {
 }
 
 impl SvidRequestGuard {
-    /// Whether this is a wish for exactly these entries.
+    /// Returns true if this guard requests exactly these entries.
     #[must_use]
     pub fn is_for(&self, ids: &BTreeSet<EntryId>) -> bool {
         self.ids == *ids

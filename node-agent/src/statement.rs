@@ -34,6 +34,7 @@ pub enum StatementError {
     /// The signature is valid, but the content is not.
     #[error("{}: the statement is not trusted: {reason}", code::STATEMENT_REFUSED)]
     Refused {
+        /// The check that failed.
         reason: &'static str,
     },
     /// It is older than the agent's state.

@@ -48,6 +48,7 @@ pub enum TrustError {
     #[error("{}: the trust bundle {} cannot be read", code::NO_TRUST_ANCHOR, path.display())]
     Read {
         path: PathBuf,
+        /// The operating system's error.
         source: io::Error,
     },
     /// The bundle file is neither a SPIFFE bundle document nor PEM certificates of authorities.

@@ -56,11 +56,13 @@ pub enum HashesError {
     /// The local leaves do not hash to the replicated root.
     #[error("the first {size} audit leaves of this server are not those of the cluster")]
     Diverged {
+        /// Size of the tree that was compared.
         size: u64,
     },
     /// Not all of these leaves have hashes yet.
     #[error("hashes of {size} leaves are not recorded yet")]
     NotRecorded {
+        /// Size of the requested tree.
         size: u64,
     },
     #[error("the proof cannot be made")]

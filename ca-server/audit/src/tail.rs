@@ -133,7 +133,9 @@ pub struct LeafChunk {
 pub enum TailError {
     #[error("leaf {start} is outside the log, which has {size} leaves")]
     OutOfRange {
+        /// Index of the first requested leaf.
         start: u64,
+        /// Number of leaves in the log.
         size: u64,
     },
     #[error("the log cannot be read")]

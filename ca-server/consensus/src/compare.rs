@@ -26,14 +26,14 @@ use super::state_digests::{StateDigest, StateDigests};
 use super::status::{RaftStatus, StatusWatch};
 use super::type_config::NodeId;
 
-/// How often every member is asked.
+/// Interval between polls of every member.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while this clock is not known: elections wait for it.
+/// A shorter interval while this server's clock state is unknown, which delays elections.
 const UNKNOWN_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
 /// A clock reading is uncertain by half its round trip. Slower ones are discarded.
 const READING_ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
-/// Asks the other members.
+/// Polls the other members.
 pub struct MemberPoller {
     pub peers: PeerClients,
     pub status: StatusWatch,
@@ -48,7 +48,7 @@ pub struct MemberPoller {
 }
 
 impl MemberPoller {
-    /// Compares until the process or consensus ends.
+    /// Runs until the process or consensus stops.
     pub async fn run(self) {
         let mut status = self.status.subscribe();
         let mut responses = FuturesUnordered::new();
@@ -85,7 +85,7 @@ impl MemberPoller {
             self.digests.stop_if_diverged();
             let changed = status
                 .wait_for(|next| (&next.members, &next.voters) != (&now.members, &now.voters));
-            // A member that takes its time does not put off the questions to the others.
+            // A slow member does not delay the polls of the others.
             let pause = period.saturating_sub(begun.elapsed());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -155,7 +155,7 @@ impl MemberPoller {
                 self.leaf_retention
                     .record_first_needed_leaf(member.node, answer.needs_leaves_from);
                 self.member_health.record_health(member.node, answer.health);
-                // Only the leader sends to shared sinks, so only it knows how far they are.
+                // Only the leader sends to shared sinks, so only it knows their progress.
                 if leader == Some(member.node) {
                     self.sinks.merge(&answer.sinks);
                 }
@@ -170,7 +170,7 @@ impl MemberPoller {
 }
 
 impl PeerService {
-    /// The answer to another member's question.
+    /// Builds the response to another member's poll.
     pub(super) fn answer_comparison(
         &self,
         node: NodeId,

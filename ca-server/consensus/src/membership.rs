@@ -31,6 +31,7 @@ pub enum MembershipChange {
     /// Starts replicating the log to a member. Idempotent.
     AddLearner {
         node: NodeId,
+        /// Its peer address, `host:port`.
         address: String,
     },
     /// Makes a learner a voter. Has no effect on a voter.

@@ -54,11 +54,13 @@ pub enum OpenError {
     #[error("{} is damaged: {damage}", path.display())]
     OwnerDamaged {
         path: PathBuf,
+        /// The kind of damage.
         damage: RecordDamage,
     },
     #[error("the data folder {} cannot be used", folder.display())]
     FolderUnusable {
         folder: PathBuf,
+        /// The operating system's error.
         source: io::Error,
     },
     #[error("the stores cannot be opened")]

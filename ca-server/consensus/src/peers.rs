@@ -68,6 +68,7 @@ pub enum CallError {
     #[error("the address of member {node} is not valid")]
     InvalidAddress {
         node: NodeId,
+        /// The parse error.
         source: AddressError,
     },
     #[error("member {node} did not answer in time")]
@@ -76,6 +77,7 @@ pub enum CallError {
     #[error("member {node} did not accept the call")]
     Status {
         node: NodeId,
+        /// The returned status.
         source: Box<Status>,
     },
     /// This member rejected the peer.
@@ -85,6 +87,7 @@ pub enum CallError {
     #[error("member {node} sent an answer that makes no sense")]
     InvalidResponse {
         node: NodeId,
+        /// The conversion error.
         source: ConvertError,
     },
     /// The peer's record could not be persisted.

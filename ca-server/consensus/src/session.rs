@@ -42,21 +42,26 @@ pub enum PeerRefusal {
     /// The certificate does not match the claimed node ID.
     #[error("the certificate is not that of member {node}")]
     NotAuthorized {
+        /// The claimed node ID.
         node: NodeId,
     },
     /// An operator removed it from the cluster.
     #[error("member {node} was removed from the cluster")]
     Removed {
+        /// The claimed node ID.
         node: NodeId,
     },
     #[error("member {node} belongs to another cluster")]
     ClusterIdMismatch {
+        /// The claimed node ID.
         node: NodeId,
     },
     /// A different member responded at the address.
     #[error("member {found} answers where member {expected} should")]
     WrongNode {
+        /// The member that was dialled.
         expected: NodeId,
+        /// The member that responded.
         found: NodeId,
     },
     /// Its store was replaced, so the votes and log entries that it had confirmed are gone.
@@ -74,6 +79,7 @@ pub enum PeerRefusal {
     #[error("member {node} speaks version {found} of the peers' protocol")]
     ProtocolVersionMismatch {
         node: NodeId,
+        /// The peer's protocol version.
         found: u32,
     },
     /// One side has restarted since the last Hello.

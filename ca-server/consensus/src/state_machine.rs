@@ -49,6 +49,7 @@ pub enum StateMachineError {
     #[error("applying log entry {log_id} panicked: {message}")]
     Panic {
         log_id: LogId,
+        /// The panic message.
         message: String,
     },
     /// The state cannot be saved, because an entry was only partly applied.

@@ -53,16 +53,19 @@ pub enum StoreError {
     /// An earlier write failed, so the file's content is unknown.
     #[error("{file} was closed after a failed write")]
     Closed {
+        /// The store's file name.
         file: &'static str,
     },
     /// A disk operation panicked or was cancelled by shutdown.
     #[error("work on {file} did not finish")]
     Interrupted {
+        /// The store's file name.
         file: &'static str,
     },
     /// An audit leaf was appended again with different content, which means that replicas have diverged.
     #[error("audit leaf {index} differs from the one that is stored")]
     LeafDiffers {
+        /// Index of the leaf.
         index: u64,
     },
 }

@@ -219,6 +219,7 @@ pub enum RunError {
     Kek(#[source] KekError),
     #[error("{}: task {name} failed: {message}", code::TASK_FAILED)]
     Task {
+        /// Name of the task.
         name: &'static str,
         message: String,
     },

@@ -23,7 +23,7 @@ use crate::policy::{Caller, CallerIdentity};
 
 /// SVIDs that each worker thread may be preparing: a few milliseconds of work.
 const SVIDS_PER_THREAD: usize = 128;
-/// The same for all threads together.
+/// Limit across all threads.
 const SVIDS_MAX: usize = 2048;
 /// Cost of an attestation, a resume, a token exchange or a signed statement, in SVIDs.
 const ENROLMENT_COST: usize = 8;
@@ -72,7 +72,7 @@ impl Admission {
     /// Admits an agent's request for `count` workload SVIDs.
     ///
     /// # Errors
-    /// When it is shed.
+    /// Fails if the request is shed.
     pub async fn admit_workload_svids(
         &self,
         agent: &SpiffeId,
@@ -90,7 +90,7 @@ impl Admission {
     /// Admits the renewal of an agent's own SVID, on which all of its workloads depend.
     ///
     /// # Errors
-    /// When it is shed.
+    /// Fails if the request is shed.
     pub async fn admit_agent_svid(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
         // A key of its own, so that the agent's workloads cannot use up its turn or its claim to urgency.
         let key = format!("own {agent}");
@@ -98,10 +98,10 @@ impl Admission {
         self.admit(priority, &key, ENROLMENT_COST).await
     }
 
-    /// Admits an attestation, a resume, a token exchange or a request for a signed statement.
+    /// Admits an attestation, a resumption, a token exchange or a request for a signed statement.
     ///
     /// # Errors
-    /// When it is shed.
+    /// Fails if the request is shed.
     pub async fn admit_enrolment(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
         // Agents that can attest again renew their SVID that way.
         if let CallerIdentity::Svid {

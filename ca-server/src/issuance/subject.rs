@@ -51,6 +51,7 @@ pub enum SvidSubject {
     },
     /// The holder of a third-party token that was just exchanged.
     ExchangedToken {
+        /// SHA-256 of the exchanged token.
         token_sha256: [u8; 32],
     },
     /// A pod as Kubernetes reports it, requested by its kubelet.

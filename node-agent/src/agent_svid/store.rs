@@ -88,6 +88,7 @@ pub enum IdentityStoreError {
     #[error("{} cannot be read or written", path.display())]
     Disk {
         path: PathBuf,
+        /// The operating system's error.
         source: io::Error,
     },
     #[error("{} is damaged: {reason}", path.display())]
@@ -95,6 +96,7 @@ pub enum IdentityStoreError {
     #[error("{} holds an identity of trust domain {found}", path.display())]
     TrustDomainMismatch {
         path: PathBuf,
+        /// The trust domain of the stored identity.
         found: String,
     },
 }

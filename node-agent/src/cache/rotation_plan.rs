@@ -100,6 +100,7 @@ pub enum DropReason {
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RotationAction {
+    /// Remove the SVID from the cache.
     Drop { entry: EntryId, why: DropReason },
     /// Notify streams that an entry has expired.
     NotifyStreams,

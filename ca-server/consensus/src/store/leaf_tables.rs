@@ -19,17 +19,17 @@ const ROWS: IndexedTable = IndexedTable::new("leaves");
 const BLOCKS: IndexedTable = IndexedTable::new("blocks");
 const PART_BITS: u32 = 20;
 
-/// What the disk has of a range.
+/// The stored leaves of a range.
 #[derive(Default)]
 pub struct StoredRange {
-    /// The first leaf that was not looked at, because those before it were enough.
+    /// The first leaf that was not read because the size limit was reached.
     pub until: Option<u64>,
     pub leaves: BTreeMap<u64, Bytes>,
     pub damaged: BTreeMap<u64, StoreError>,
 }
 
 impl StoredRange {
-    /// Reads block by block, until it has `bytes_max`. Blocks.
+    /// Reads block by block, up to `bytes_max`. This call blocks.
     pub fn read(
         reader: &RecordReader,
         range: Range<u64>,
@@ -122,7 +122,7 @@ fn read_block(reader: &RecordReader, range: &Range<u64>) -> Result<Vec<Bytes>, S
 pub struct PackedBlocks(BTreeMap<u64, Vec<u8>>);
 
 impl PackedBlocks {
-    /// Encodes each block that `changed` touches and of which all leaves are at hand. Blocks.
+    /// Encodes each block that `changed` touches and whose leaves are all available. This call blocks.
     pub fn pack(reader: &RecordReader, changed: &BTreeMap<u64, Bytes>) -> Result<Self, StoreError> {
         let numbers: BTreeSet<u64> = changed.keys().map(|index| index / BLOCK_LEAVES).collect();
         let mut packed = Self::default();
