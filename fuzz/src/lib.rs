@@ -20,6 +20,7 @@ use mintmark_identity::svid::x509::{
     CaCertificate, Certificate, Usage, VerifiedCsr, X509Svid, verify_x509_svid,
 };
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_identity::webauthn::{ApprovalPageOrigin, Assertion, der_to_fixed_width_signature};
 
 /// A text that parses prints as itself and can be rebuilt from its parts; all ways to parse agree.
 pub fn spiffe_id(data: &[u8]) {
@@ -189,4 +190,52 @@ pub fn csr(data: &[u8]) {
         );
     }
     let _ = AllowedKeyType::parse(data);
+}
+
+/// No part of a WebAuthn assertion can be replaced, and an origin or a signature that parses is in its only form.
+pub fn webauthn(data: &[u8]) {
+    const KEY: &[u8] = include_bytes!("../seeds/webauthn/key");
+    const SIGNATURE: &[u8] = include_bytes!("../seeds/webauthn/signature");
+    const CHALLENGE: [u8; 32] = [7; 32];
+    let Some(signature) = der_to_fixed_width_signature(SIGNATURE) else {
+        panic!("the seeds are good");
+    };
+    let signed = Assertion {
+        authenticator_data: include_bytes!("../seeds/webauthn/authenticator_data"),
+        client_data: include_bytes!("../seeds/webauthn/client_data"),
+        signature: &signature,
+    };
+    let replaced = [
+        Assertion {
+            authenticator_data: data,
+            ..signed
+        },
+        Assertion {
+            client_data: data,
+            ..signed
+        },
+    ];
+    for assertion in replaced {
+        let verified = assertion.verify(KEY, &CHALLENGE);
+        assert_eq!(verified.is_ok(), assertion == signed, "{verified:?}");
+    }
+    let _ = signed.verify(data, &CHALLENGE);
+    if let Some(other) = der_to_fixed_width_signature(data) {
+        assert_eq!(other.len(), 64);
+        assert_eq!(other == signature, data == SIGNATURE);
+        let assertion = Assertion {
+            signature: &other,
+            ..signed
+        };
+        // ECDSA also accepts the negated `s`, but no other `r`.
+        let is_valid = assertion.verify(KEY, &CHALLENGE).is_ok();
+        assert!(!is_valid || other.get(..32) == signature.get(..32));
+    }
+    if let Ok(text) = std::str::from_utf8(data)
+        && let Ok(origin) = ApprovalPageOrigin::parse(text)
+    {
+        assert_eq!(origin.as_str(), text.strip_suffix('/').unwrap_or(text));
+        assert!(!origin.host().is_empty() && !origin.host().contains(['/', '@', ':']));
+        assert_eq!(ApprovalPageOrigin::parse(origin.as_str()), Ok(origin));
+    }
 }

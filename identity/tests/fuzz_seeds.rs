@@ -99,3 +99,8 @@ fn certificates_keep_their_property() {
 fn requests_keep_their_property() {
     check("csr", properties::csr);
 }
+
+#[test]
+fn webauthn_assertions_keep_their_property() {
+    check("webauthn", properties::webauthn);
+}

@@ -13,6 +13,8 @@ mod node;
 mod properties;
 #[path = "../../../fuzz/src/seeds.rs"]
 mod seeds;
+#[path = "../../../fuzz/src/template.rs"]
+mod template;
 
 use proptest::prelude::*;
 
@@ -45,6 +47,11 @@ proptest! {
     fn damaged_certificates_of_nodes_keep_their_property(bytes in damaged("node_certificate")) {
         node::node_certificate(&bytes);
     }
+
+    #[test]
+    fn damaged_templates_keep_their_property(bytes in damaged("go_template")) {
+        template::go_template(&bytes);
+    }
 }
 
 /// What must hold for every input.
@@ -52,12 +59,13 @@ type Property = fn(&[u8]);
 
 #[test]
 fn every_seed_keeps_its_property() {
-    let targets: [(&str, Property); 5] = [
+    let targets: [(&str, Property); 6] = [
         ("raft_command", properties::raft_command),
         ("state_snapshot", properties::state_snapshot),
         ("peer_message", properties::peer_message),
         ("node_evidence", node::node_evidence),
         ("node_certificate", node::node_certificate),
+        ("go_template", template::go_template),
     ];
     for (target, property) in targets {
         for seed in seeds(target) {

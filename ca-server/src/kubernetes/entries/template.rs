@@ -13,7 +13,7 @@ use thiserror::Error;
 
 /// Maximum length of a template in bytes.
 const LENGTH_MAX: usize = 4 * 1024;
-/// Maximum nesting depth of parentheses and conditionals.
+/// Maximum nesting depth of parentheses, pipelines and conditionals.
 const DEPTH_MAX: usize = 16;
 /// Fields that are maps in Go. Their keys are case-sensitive, and a missing key is an error.
 const GO_MAP_FIELDS: [&str; 3] = ["labels", "annotations", "nodeSelector"];

@@ -232,12 +232,12 @@ fn parse_pipeline(tokens: &[Token]) -> Result<Expression, TemplateError> {
 }
 
 /// Parses a pipeline. Each call receives the previous result as its last argument.
-fn parse_calls(rest: &mut &[Token], depth: usize) -> Result<Expression, TemplateError> {
-    if depth > DEPTH_MAX {
-        return Err(TemplateError::TooDeep);
-    }
+fn parse_calls(rest: &mut &[Token], mut depth: usize) -> Result<Expression, TemplateError> {
     let mut result = None;
     loop {
+        if depth > DEPTH_MAX {
+            return Err(TemplateError::TooDeep);
+        }
         let function = match rest.split_first() {
             Some((Token::Word(word), after)) => {
                 *rest = after;
@@ -273,6 +273,8 @@ fn parse_calls(rest: &mut &[Token], depth: usize) -> Result<Expression, Template
             Some((Token::Pipe, after)) => {
                 *rest = after;
                 result = Some(call);
+                // Each stage nests the previous ones, and evaluation is recursive.
+                depth = depth.saturating_add(1);
             }
             _ => return Ok(call),
         }

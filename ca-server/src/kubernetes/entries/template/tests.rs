@@ -74,5 +74,7 @@ fn what_cannot_be_rendered_is_named() {
     }
     let deep = format!("{{{{ {}.PodMeta{} }}}}", "(".repeat(50), ")".repeat(50));
     assert_eq!(rendered(&deep), Err(TemplateError::TooDeep));
+    let piped = format!("{{{{ 1{} }}}}", "|or".repeat(1_000));
+    assert_eq!(rendered(&piped), Err(TemplateError::TooDeep));
     assert_eq!(rendered(&"x".repeat(5_000)), Err(TemplateError::TooLong));
 }
