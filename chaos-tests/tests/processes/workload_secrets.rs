@@ -8,12 +8,14 @@
     reason = "tests"
 )]
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
-use chaos_tests::real_processes::wait;
+use chaos_tests::real_processes::machine::Machine;
+use chaos_tests::real_processes::{init_cluster, wait};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const FIRST: &str = "hunter2-first-value-of-the-secret";
@@ -171,4 +173,71 @@ fn a_command_says_what_is_wrong_with_a_secret() {
         let refused = test.run_shell(&["--secret", secret], "true");
         assert!(error(&refused).contains(says), "{secret}: {refused:?}");
     }
+}
+
+#[test]
+fn a_file_is_removed_if_its_secret_was_deleted_while_the_agent_was_down() {
+    let mut cluster = init_cluster::start_cluster(&["server-1"]);
+    let machine = Machine::at(cluster.directory());
+    let id = cluster.endpoints().workload_spiffe_id.clone();
+    machine.runs(&format!(
+        "echo {FIRST} | mintmark secret put db && mintmark secret allow db {id}"
+    ));
+    let note = cluster.directory().join("secret-path");
+    let _program = machine.starts(&format!(
+        "mintmark run --secret-file F=db -- sh -c 'echo $F >{0}.new; mv {0}.new {0}; while test -e $F; do sleep 1; done'",
+        note.display()
+    ));
+    let path = wait::wait_until("the program has its file", PATIENCE, || {
+        std::fs::read_to_string(&note).ok()
+    });
+    let file = Path::new(path.trim());
+    cluster.stop("agent");
+    machine.runs("mintmark secret delete db");
+    assert!(file.exists(), "an unreachable agent is not a withdrawal");
+    cluster.start("agent");
+    wait::wait_until("the file is removed", PATIENCE, || {
+        (!file.exists()).then_some(())
+    });
+}
+
+#[test]
+fn explain_shows_the_path_to_a_secret_and_to_an_identity() {
+    let test = WorkloadSecretTest::new();
+    test.dev
+        .json(&["secret", "put", "db", "--file", &test.file(FIRST)]);
+    let explain = ["explain", "--secret", "db"];
+    assert!(printed(&test.dev.run(&explain)).starts_with("no path leads to db"));
+    test.allow("db");
+    let endpoints = test.dev.endpoints();
+    let (node, id) = (endpoints.node_alias(), endpoints.workload_spiffe_id);
+    test.dev.json(&["token", "generate", "--spiffe-id", &node]);
+
+    let report = test.dev.json(&explain);
+    let paths = report["paths"].as_array().unwrap();
+    let kinds = paths
+        .iter()
+        .map(|path| path["origin"]["kind"].as_str().unwrap());
+    assert_eq!(
+        BTreeSet::from_iter(kinds),
+        ["agent", "join-token"].into(),
+        "{report}"
+    );
+    for path in paths {
+        let last = path["steps"].as_array().unwrap().last().unwrap();
+        assert_eq!(last["spiffe_id"], id.as_str(), "{report}");
+    }
+    let text = printed(&test.dev.run(&["explain", "--who-can-obtain", &node]));
+    assert!(
+        text.contains("reaches: secret db") && text.contains("unused join token"),
+        "{text}"
+    );
+    let yaml = printed(
+        &test
+            .dev
+            .run(&["explain", "--who-can-obtain", &id, "-o", "yaml"]),
+    );
+    assert!(yaml.contains("origin:"), "{yaml}");
+    let unknown = test.dev.run(&["explain", "--secret", "other"]);
+    assert_eq!(unknown.status.code(), Some(3), "{unknown:?}");
 }

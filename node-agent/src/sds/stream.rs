@@ -211,6 +211,12 @@ impl SdsStream {
         if self.next_check.is_some_and(|at| now < at) {
             return Ok(());
         }
+        // A secret that is no longer requested is not refreshed, so its withdrawal would go unnoticed.
+        self.held.retain(|held, _| {
+            requested_secrets
+                .workload_secrets()
+                .any(|name| name == held)
+        });
         let mut is_any = false;
         for name in requested_secrets.workload_secrets() {
             is_any = true;
@@ -222,7 +228,9 @@ impl SdsStream {
                 Ok(None) => {}
                 Err(status) if held.is_some() && may_keep_secret_after(&status) => {}
                 // As for an entry, it waits until somebody allows it.
-                Err(status) if self.sent.is_none() && waits_for(&status) => {}
+                Err(status) if self.sent.is_none() && waits_for(&status) => {
+                    self.held.remove(name);
+                }
                 Err(status) => return Err(status),
             }
         }

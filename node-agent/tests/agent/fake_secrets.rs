@@ -28,6 +28,11 @@ impl FakeSecrets {
         value.clone_into(old);
     }
 
+    pub fn delete(&self, name: &str) {
+        let values = &mut self.0.lock().unwrap().values;
+        values.retain(|(_, known), _| known != name);
+    }
+
     /// How often a value went out.
     pub fn released(&self) -> usize {
         self.0.lock().unwrap().released

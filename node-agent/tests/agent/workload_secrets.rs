@@ -65,3 +65,27 @@ async fn another_value_reaches_programs_and_envoy_once() {
     assert_eq!(secrets, [("secret:db".into(), "second".into())]);
     assert_eq!(bed.world.secrets.released(), 4);
 }
+
+#[tokio::test]
+async fn a_waiting_envoy_never_gets_a_secret_that_was_deleted_meanwhile() {
+    let bed = Bed::new().await;
+    bed.world.put_entry(entry("a", "/a"));
+    bed.world.secrets.put("a", "db", "deleted");
+    let _agent = bed.start().await;
+    // The agent fetches the first secret, and waits for the second.
+    let mut envoy = Envoy::open(&bed, request(&["secret:db", "secret:missing"])).await;
+    let fetched = async {
+        while bed.world.secrets.released() == 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    within(fetched).await;
+    bed.world.secrets.delete("db");
+    envoy.acknowledge(&Default::default(), &["secret:db"]).await;
+    bed.world.secrets.put("a", "other", "valid");
+    envoy
+        .acknowledge(&Default::default(), &["secret:other"])
+        .await;
+    let first = generic(&envoy.next().await.unwrap());
+    assert_eq!(first, [("secret:other".into(), "valid".into())]);
+}

@@ -104,13 +104,7 @@ impl SecretFile {
                 pauses.reset();
                 continue;
             };
-            let mut then = "trying again; the file stays as it is";
-            if failure.exit() == Exit::Denied {
-                // A withdrawn secret must not be used. If removal fails, the next attempt reports it.
-                let _ = context.remove(&self.path);
-                then = "the file is gone; trying again";
-            }
-            complaints.warn_once(&failure, then);
+            report_failure(&self.path, &failure, &mut complaints, context);
             loop {
                 tokio::time::sleep(pauses.next_delay(draw_u64(&*context.host.entropy))).await;
                 match WorkloadSecretStream::open(stream.name.clone(), context).await {
@@ -118,10 +112,21 @@ impl SecretFile {
                         *stream = opened;
                         break;
                     }
-                    Err(failure) => complaints.warn_once(&failure, "trying again"),
+                    Err(failure) => report_failure(&self.path, &failure, &mut complaints, context),
                 }
             }
         }
+    }
+}
+
+/// Warns about a failure to get a secret, and removes its file if access was denied.
+fn report_failure(path: &Path, failure: &Failure, warnings: &mut RetryWarnings, context: &Context) {
+    if failure.exit() != Exit::Denied {
+        return warnings.warn_once(failure, "trying again; the file stays as it is");
+    }
+    match context.remove(path) {
+        Ok(_) => warnings.warn_once(failure, "the file is gone; trying again"),
+        Err(failure) => warnings.warn_once(&failure, "its secret was withdrawn; trying again"),
     }
 }
 
