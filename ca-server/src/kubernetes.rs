@@ -3,6 +3,7 @@
 //! They run only on the leader, and resynchronize fully after a leader change. They trust the API server, never a pod's
 //! own claims. Node attestation is in `mintmark_attestation`, and the bundle ConfigMap in `publication`.
 
+mod deletion_brake;
 pub mod entries;
 mod events;
 mod federated_domains;
@@ -16,6 +17,8 @@ mod signer;
 mod surplus_servers;
 mod trust_bundles;
 
+use mintmark_proto::mintmark::raft::v1::Actor;
+use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_runtime::kubernetes::KubernetesClient;
 use mintmark_runtime::task::Tasks;
 
@@ -27,6 +30,14 @@ use self::signer::PodCertificateSigner;
 use self::surplus_servers::ServerPodReconciler;
 use self::trust_bundles::TrustBundlePublisher;
 use crate::server_context::ServerContext;
+
+/// Returns the limited principal that proposes the contents of custom resources. Their authors have no role here.
+fn resource_actor(context: &ServerContext, allow_roles: bool) -> Actor {
+    let server = Actor::server(context.keyring.node_id());
+    context
+        .consensus
+        .read(|state| state.limited_actor(server, Source::Kubernetes, allow_roles))
+}
 
 impl KubernetesSettings {
     /// Starts the controllers that are enabled.

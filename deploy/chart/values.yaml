@@ -29,8 +29,8 @@ customResources:
   clusterDomain: cluster.local
   # Only resources with this `className` count. If it is empty: those without one.
   className: ""
-  # Whether resources may give identities that have a role or administer the cluster. Anybody who may create such resources can
-  # then get these rights.
+  # Whether resources may assign identities that lead to a role or a secret. Anyone who can write such resources can then
+  # obtain them.
   allowRoles: false
 
 # Certificates that kubelets write into pods as files, without an agent. `auto`: if the cluster has them, from Kubernetes 1.37 on.

@@ -10,7 +10,7 @@ mod object_map;
 mod resources;
 pub mod settings;
 mod statuses;
-mod template;
+pub mod template;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -23,10 +23,10 @@ use futures_util::stream::{BoxStream, select_all};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mintmark_consensus::ProposeError;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::update_entries::Update;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries, command,
+    CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries, command,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -36,7 +36,9 @@ use tokio::time::MissedTickBehavior;
 use self::settings::EntrySettings;
 use self::statuses::ResourceStatuses;
 use self::view::{DesiredEntries, EntryOutcome, KubernetesView, ViewChange};
+use super::deletion_brake::DeletionBrake;
 use super::object_stream::stream_objects;
+use super::resource_actor;
 use super::settings::ClusterName;
 use crate::server_context::ServerContext;
 use crate::state::{ENTRY_BATCH_MAX, State};
@@ -71,7 +73,7 @@ type OutcomesByOwner = BTreeMap<String, BTreeMap<String, EntryOutcome>>;
 struct EntryChanges {
     create: Vec<Entry>,
     update: Vec<Update>,
-    delete: Vec<String>,
+    delete: Vec<EntryId>,
 }
 
 impl EntryReconciler {
@@ -92,15 +94,18 @@ impl EntryReconciler {
 
     /// Runs the controller. Never returns.
     pub async fn run(&self) {
-        let mut with_services = false;
+        let (mut with_services, mut brake) = (false, DeletionBrake::default());
         loop {
-            self.follow_objects(with_services).await;
-            // The call returns when the need to watch services has changed.
-            with_services = !with_services;
+            with_services = self.follow_objects(with_services, &mut brake).await;
         }
     }
 
-    async fn follow_objects(&self, with_services: bool) {
+    /// Reconciles until all objects have to be listed again. Returns whether services must be watched from then on.
+    async fn follow_objects(
+        &self,
+        with_services: bool,
+        brake: &mut DeletionBrake<EntryId>,
+    ) -> bool {
         let trust_domain = loop {
             let domain = |state: &State| state.trust_domain().cloned();
             match self.context.consensus.read(domain) {
@@ -117,14 +122,17 @@ impl EntryReconciler {
         for timer in [&mut status_timer, &mut check_timer] {
             timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
-        let mut is_checked = false;
+        let (mut is_checked, mut has_new_list) = (false, false);
         while !view.cluster_spiffe_ids.has_initial_list || view.needs_services() == with_services {
             tokio::select! {
                 Some(change) = changes.next() => {
-                    view.update(change);
                     let more = std::iter::from_fn(|| changes.next().now_or_never().flatten());
-                    more.take(CHANGES_PER_BATCH).for_each(|change| view.update(change));
+                    for change in std::iter::once(change).chain(more.take(CHANGES_PER_BATCH)) {
+                        has_new_list |= change.is_list();
+                        view.update(change);
+                    }
                 }
+                () = brake.wait_until_due() => return with_services,
                 // Before all entries were checked, a status would show counts that are too low.
                 _ = status_timer.tick() => if is_checked {
                     let (api, host) = (&self.api, &self.context.host);
@@ -140,10 +148,34 @@ impl EntryReconciler {
                 is_checked = true;
                 self.mark_all_dirty(&mut view);
             }
+            if std::mem::take(&mut has_new_list) {
+                self.check_list(&view, brake);
+            }
             while !view.dirty_owner_uids.is_empty() {
-                self.bring_in_line(&mut view, &mut outcomes).await;
+                self.bring_in_line(&mut view, &mut outcomes, brake).await;
             }
         }
+        !with_services
+    }
+
+    /// Shows the brake which entries the latest lists would delete.
+    fn check_list(&self, view: &KubernetesView, brake: &mut DeletionBrake<EntryId>) {
+        let owners = view.dirty_owner_uids.iter();
+        let desired = owners.flat_map(|owner| view.desired_entries(owner).entries);
+        let desired: BTreeSet<EntryId> = desired.map(|entry| entry.id).collect();
+        let (mut obsolete, mut total) = (BTreeSet::new(), 0);
+        self.context.consensus.read(|state| {
+            for RegistrationEntry { id, .. } in state.entries() {
+                let Some(owner) = view.owner_uid_of(id) else {
+                    continue;
+                };
+                total += 1;
+                if view.dirty_owner_uids.contains(&owner) && !desired.contains(id) {
+                    obsolete.insert(id.clone());
+                }
+            }
+        });
+        brake.check_list(obsolete, total, "entries");
     }
 
     fn changes(&self, with_services: bool) -> Vec<BoxStream<'static, ViewChange>> {
@@ -183,25 +215,30 @@ impl EntryReconciler {
     }
 
     /// Reconciles one batch of dirty owners.
-    async fn bring_in_line(&self, view: &mut KubernetesView, outcomes: &mut OutcomesByOwner) {
+    async fn bring_in_line(
+        &self,
+        view: &mut KubernetesView,
+        outcomes: &mut OutcomesByOwner,
+        brake: &mut DeletionBrake<EntryId>,
+    ) {
         let mut plans = BTreeMap::new();
         while plans.len() < OWNERS_PER_BATCH
             && let Some(owner) = view.dirty_owner_uids.pop_first()
         {
             let plan = view.desired_entries(&owner);
+            for entry in &plan.entries {
+                brake.release(&entry.id);
+            }
             plans.insert(owner, plan);
         }
-        let changes = self.context.consensus.read(|state| {
+        let mut changes = self.context.consensus.read(|state| {
             let mut changes = EntryChanges::default();
-            let powers = match self.settings.allow_roles {
-                true => BTreeSet::new(),
-                false => state.privileged_ids_and_ancestors(),
-            };
             for (owner, plan) in &mut plans {
-                changes.add(state, view, owner, plan, &powers);
+                changes.add(state, view, owner, plan, self.settings.allow_roles);
             }
             changes
         });
+        changes.delete.retain(|id| !brake.holds(id));
         let refused = match self.write(changes).await {
             Ok(refused) => refused,
             Err(error) => {
@@ -232,7 +269,8 @@ impl EntryReconciler {
     async fn write(&self, changes: EntryChanges) -> Result<BTreeMap<String, String>, ProposeError> {
         let mut refused = BTreeMap::new();
         for ids in changes.delete.chunks(ENTRY_BATCH_MAX) {
-            let delete = DeleteEntries { ids: ids.to_vec() };
+            let ids = ids.iter().map(ToString::to_string).collect();
+            let delete = DeleteEntries { ids };
             self.propose(command::Body::DeleteEntries(delete)).await?;
         }
         for updates in changes.update.chunks(ENTRY_BATCH_MAX) {
@@ -256,7 +294,7 @@ impl EntryReconciler {
     }
 
     async fn propose(&self, body: command::Body) -> Result<Vec<ItemResult>, ProposeError> {
-        let actor = Actor::server(self.context.keyring.node_id());
+        let actor = resource_actor(&self.context, self.settings.allow_roles);
         let proposed = self.context.consensus.propose(body, actor, None).await?;
         Ok(proposed.result.items)
     }
@@ -273,15 +311,15 @@ fn refusals(ids: Vec<String>, items: Vec<ItemResult>) -> impl Iterator<Item = (S
 }
 
 impl EntryChanges {
-    /// Adds the difference between an owner's current and desired entries. Refuses to newly assign one of the
-    /// privileged IDs in `powers`.
+    /// Adds the difference between an owner's current and desired entries, except for changes that a resource may
+    /// not make. Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
     fn add(
         &mut self,
         state: &State,
         view: &KubernetesView,
         owner: &str,
         plan: &mut DesiredEntries,
-        powers: &BTreeSet<SpiffeId>,
+        allow_roles: bool,
     ) {
         let prefix = KubernetesView::id_prefix(owner);
         let after = EntryId::parse(prefix.trim_end_matches('.')).ok();
@@ -293,35 +331,29 @@ impl EntryChanges {
             own.map(|entry| (&entry.id, entry)).collect();
         for wanted in &plan.entries {
             let current = present.remove(&wanted.id);
-            let has_it = current.is_some_and(|current| current.spiffe_id == wanted.spiffe_id);
-            if !has_it && powers.contains(&wanted.spiffe_id) {
-                let problem = format!(
-                    "{} has a role in this cluster, or leads to one: set kubernetes.entries.allow_roles on the servers \
-                     if whoever creates such resources may have it",
-                    wanted.spiffe_id
-                );
-                if let Some(by) = view.resource_uid_of(&wanted.id, owner) {
-                    plan.outcomes.insert(by, EntryOutcome::Refused(problem));
-                }
-                continue;
-            }
-            let Some(current) = current else {
-                self.create.push(wanted.into());
-                continue;
-            };
             let next = RegistrationEntry {
-                revision: current.revision,
-                created_at: current.created_at,
+                revision: current.map_or(wanted.revision, |current| current.revision),
+                created_at: current.map_or(wanted.created_at, |current| current.created_at),
                 ..wanted.clone()
             };
-            if next != *current {
-                self.update.push(Update {
+            if current == Some(&next) {
+                continue;
+            }
+            let checked =
+                state.check_limited_entry(Source::Kubernetes, allow_roles, &next, current);
+            match (checked, current) {
+                (Ok(()), None) => self.create.push((&next).into()),
+                (Ok(()), Some(current)) => self.update.push(Update {
                     entry: Some((&next).into()),
                     expected_revision: current.revision,
-                });
+                }),
+                (Err(problem), _) => {
+                    let by = view.resource_uid_of(&wanted.id, owner);
+                    plan.outcomes
+                        .extend(by.map(|by| (by, EntryOutcome::Refused(problem))));
+                }
             }
         }
-        self.delete
-            .extend(present.into_keys().map(ToString::to_string));
+        self.delete.extend(present.into_keys().cloned());
     }
 }

@@ -7,23 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use mintmark_consensus::ProposeError;
+use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, PutFederation, Refusal, RemoveFederation, command,
-};
+use mintmark_proto::mintmark::raft::v1::actor::Source;
+use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
 use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
 use serde::Deserialize;
 
+use super::deletion_brake::DeletionBrake;
 use super::entries::settings::EntrySettings;
 use super::events::{EventSubject, record_warning};
 use super::object_stream::stream_objects;
 use super::objects::ObjectMetadata;
+use super::resource_actor;
 use super::settings::ClusterName;
 use crate::federation::configured::parse_bundle;
 use crate::server_context::ServerContext;
-use crate::state::{FederatedTrustDomain, State};
+use crate::state::State;
 
 const PATH: &str = "/apis/spire.spiffe.io/v1alpha1/clusterfederatedtrustdomains";
 /// Interval between full resyncs.
@@ -70,8 +73,8 @@ struct ProfileSpec {
 struct WantedFederation {
     trust_domain: TrustDomain,
     endpoint: BundleEndpoint,
-    /// A SPIFFE bundle document; may be empty.
-    bundle: Vec<u8>,
+    /// The initial bundle.
+    bundle: Option<Bundle>,
 }
 
 impl FederatedDomainSpec {
@@ -95,10 +98,11 @@ impl FederatedDomainSpec {
             }
         };
         let bundle = match self.trust_domain_bundle.as_str() {
-            "" => Vec::new(),
-            text => parse_bundle(&trust_domain, text)
-                .map_err(|problem| format!("trustDomainBundle: {problem}"))?
-                .to_document(),
+            "" => None,
+            text => Some(
+                parse_bundle(&trust_domain, text)
+                    .map_err(|problem| format!("trustDomainBundle: {problem}"))?,
+            ),
         };
         Ok(WantedFederation {
             trust_domain,
@@ -128,39 +132,43 @@ impl FederationReconciler {
     pub async fn run(&self) {
         let host = &self.context.host;
         let what = "ClusterFederatedTrustDomains";
-        let mut changes =
-            stream_objects::<FederatedDomainResource>(host, &self.api, PATH, "", what);
+        let list = || stream_objects::<FederatedDomainResource>(host, &self.api, PATH, "", what);
+        let mut changes = list();
         let mut known: Option<BTreeMap<String, FederatedDomainResource>> = None;
-        let mut told = BTreeMap::new();
+        let (mut told, mut brake) = (BTreeMap::new(), DeletionBrake::default());
         let mut look = tokio::time::interval(RESYNC_INTERVAL);
+        let mut has_new_list = false;
         loop {
             tokio::select! {
-                Some(change) = changes.next() => update(&mut known, change),
+                Some(change) = changes.next() => {
+                    has_new_list |= matches!(change, ObjectChange::Snapshot(_));
+                    update(&mut known, change);
+                }
+                () = brake.wait_until_due() => (changes, known) = (list(), None),
                 _ = look.tick() => {}
             }
             // Before the initial list, every relationship would appear to have been deleted.
             if let Some(known) = &known
                 && self.context.consensus.read_index().await.is_ok()
             {
-                self.bring_in_line(known, &mut told).await;
+                let ours = known.values();
+                let ours = ours.filter(|one| self.settings.is_our_class(&one.spec.class_name));
+                let ours: Vec<_> = ours.collect();
+                self.put_all(&ours, &mut told).await;
+                let is_new_list = std::mem::take(&mut has_new_list);
+                self.remove_others(&ours, is_new_list, &mut brake).await;
             }
         }
     }
 
-    async fn bring_in_line(
+    async fn put_all(
         &self,
-        resources: &BTreeMap<String, FederatedDomainResource>,
+        resources: &[&FederatedDomainResource],
         told: &mut BTreeMap<String, String>,
     ) {
-        let mut named = BTreeSet::new();
-        let ours = resources.values();
-        let ours = ours.filter(|one| self.settings.is_our_class(&one.spec.class_name));
-        for resource in ours {
+        for resource in resources {
             let outcome = match resource.spec.read() {
-                Ok(wanted) => {
-                    named.insert(wanted.trust_domain.clone());
-                    self.put(wanted).await
-                }
+                Ok(wanted) => self.put(wanted).await,
                 Err(problem) => Err(problem),
             };
             let problem = outcome.err().unwrap_or_default();
@@ -181,17 +189,34 @@ impl FederationReconciler {
                 .await;
             }
         }
-        let is_gone = |domain: &&FederatedTrustDomain| {
-            domain.record().managed_by == self.manager && !named.contains(domain.trust_domain())
-        };
-        let gone = self.context.consensus.read(|state| {
-            let gone = state.federated_domains().filter(is_gone);
-            gone.map(|domain| domain.trust_domain().to_string())
-                .collect::<Vec<_>>()
+    }
+
+    /// Ends the relationships that no resource names. An invalid resource keeps its relationship, because creating it
+    /// again would go back to the resource's initial bundle.
+    async fn remove_others(
+        &self,
+        resources: &[&FederatedDomainResource],
+        is_new_list: bool,
+        brake: &mut DeletionBrake<TrustDomain>,
+    ) {
+        let mut gone: BTreeSet<TrustDomain> = self.context.consensus.read(|state| {
+            let all = state.federated_domains();
+            let managed = all.filter(|domain| domain.record().managed_by == self.manager);
+            managed.map(|one| one.trust_domain().clone()).collect()
         });
+        let total = gone.len();
+        let names = resources.iter().map(|one| &one.spec.trust_domain);
+        for domain in names.filter_map(|name| TrustDomain::from_id_or_name(name).ok()) {
+            gone.remove(&domain);
+            brake.release(&domain);
+        }
+        if is_new_list {
+            brake.check_list(gone.clone(), total, "federations");
+        }
+        gone.retain(|domain| !brake.holds(domain));
         for trust_domain in gone {
             let remove = RemoveFederation {
-                trust_domain,
+                trust_domain: trust_domain.to_string(),
                 managed_by: self.manager.clone(),
                 ..RemoveFederation::default()
             };
@@ -211,10 +236,17 @@ impl FederationReconciler {
         if self.context.consensus.read(is_there) {
             return Ok(());
         }
+        // Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
+        let bundle = self.context.consensus.read(|state| {
+            state.check_limited_federation(Source::Kubernetes)?;
+            let known = state.federated_domain(&wanted.trust_domain);
+            let is_current = |bundle: &Bundle| !known.is_some_and(|known| known.supersedes(bundle));
+            Ok::<_, String>(wanted.bundle.filter(is_current))
+        })?;
         let put = PutFederation {
             trust_domain: wanted.trust_domain.to_string(),
             endpoint: Some((&wanted.endpoint).into()),
-            bundle: wanted.bundle,
+            bundle: bundle.map(|one| one.to_document()).unwrap_or_default(),
             managed_by: self.manager.clone(),
             ..PutFederation::default()
         };
@@ -224,12 +256,13 @@ impl FederationReconciler {
     /// Proposes a change, and returns the reason if the state rejects it. A failed proposal is retried on the next
     /// pass.
     async fn propose(&self, body: command::Body) -> Result<(), String> {
-        let actor = Actor::server(self.context.keyring.node_id());
+        let actor = resource_actor(&self.context, self.settings.allow_roles);
         match self.context.consensus.propose(body, actor, None).await {
             Ok(proposed) if proposed.result.refusal() != Refusal::Unspecified => {
                 Err(proposed.result.detail)
             }
             Ok(_) => Ok(()),
+            Err(ProposeError::Format(refusal)) => Err(refusal.to_string()),
             Err(error) => {
                 tracing::debug!(%error, "a federation of a Kubernetes resource is not changed yet");
                 Ok(())
@@ -257,16 +290,19 @@ fn update(
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_proto::mintmark::raft::v1::RemoveFederation;
+    use mintmark_identity::bundle::BundleCertificate;
+    use mintmark_proto::mintmark::approval::v1::ApprovalRule;
+    use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, EnableGovernance};
+    use mintmark_proto::mintmark::state::v1::Role;
     use serde_json::json;
 
     use super::*;
+    use crate::kubernetes::deletion_brake::CONFIRMATION_DELAY;
     use crate::kubernetes::fixture::TestCluster;
     use crate::kubernetes::settings::RawKubernetes;
+    use crate::state::testing::{grant, key_material};
 
-    #[tokio::test(start_paused = true)]
-    async fn a_resource_begins_and_ends_a_federation_that_no_operator_has() {
-        let cluster = TestCluster::new().await;
+    fn start_reconciler(cluster: &TestCluster) {
         let raw = RawKubernetes {
             entries: Some(Default::default()),
             ..RawKubernetes::default()
@@ -278,7 +314,101 @@ mod tests {
         context
             .tasks
             .spawn("federations", async move { job.run().await });
+    }
 
+    fn bundle_document(sequence: u64) -> String {
+        let mut bundle = Bundle::empty(TrustDomain::parse("partner.test").unwrap());
+        let certificate = BundleCertificate::parse(&key_material(1).certificate);
+        bundle.x509.push(certificate.unwrap());
+        bundle.sequence = Some(sequence);
+        String::from_utf8(bundle.to_document()).unwrap()
+    }
+
+    fn partner_resource(url: &str, sequence: u64) -> serde_json::Value {
+        json!({"metadata": {"uid": "partner"}, "spec": {
+            "trustDomain": "partner.test",
+            "bundleEndpointURL": url,
+            "bundleEndpointProfile": {"type": "https_web"},
+            "trustDomainBundle": bundle_document(sequence),
+        }})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_edited_resource_never_brings_back_an_older_bundle() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        let path = format!("{PATH}/partner");
+        for (url, sequence) in [
+            ("https://a.test/", 30),
+            ("no URL", 5),
+            ("https://b.test/", 5),
+        ] {
+            cluster.objects.put(&path, partner_resource(url, sequence));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let stored = |state: &State| state.federated_domains().next().cloned();
+        let stored = cluster.server.context.consensus.read(stored).unwrap();
+        assert_eq!(
+            stored.endpoint().unwrap().url,
+            EndpointUrl::parse("https://b.test/").unwrap()
+        );
+        assert_eq!(stored.bundle().unwrap().sequence, Some(30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resource_does_not_federate_while_approvals_are_enabled() {
+        let cluster = TestCluster::new().await;
+        let first = Some(grant(0, &["group:admins"], Role::Admin, "/"));
+        let rule = ApprovalRule {
+            approvals: 1,
+            ..ApprovalRule::default()
+        };
+        let change = ChangeApprovalRule {
+            rule: Some(rule),
+            ..ChangeApprovalRule::default()
+        };
+        for body in [
+            command::Body::EnableGovernance(EnableGovernance { first }),
+            command::Body::ChangeApprovalRule(change),
+        ] {
+            assert_eq!(cluster.server.apply(body).await.detail, "");
+        }
+        start_reconciler(&cluster);
+        let resource = partner_resource("https://a.test/", 1);
+        cluster.objects.put(&format!("{PATH}/partner"), resource);
+        let message = cluster.warning_about("partner").await;
+        assert!(message.contains("federation accept"), "{message}");
+        let count = |state: &State| state.federated_domains().len();
+        assert_eq!(cluster.server.context.consensus.read(count), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_list_ends_federations_only_after_a_second_list() {
+        let cluster = TestCluster::new().await;
+        let name = RawKubernetes::default().check(&mut |_, _| {}).cluster;
+        let put = PutFederation {
+            trust_domain: "partner.test".to_owned(),
+            bundle: bundle_document(1).into_bytes(),
+            managed_by: format!("k8s/{}", name.as_str()),
+            ..PutFederation::default()
+        };
+        cluster
+            .server
+            .apply(command::Body::PutFederation(put))
+            .await;
+        start_reconciler(&cluster);
+        for expected in [1, 0] {
+            tokio::time::sleep(CONFIRMATION_DELAY * 2 / 3).await;
+            let count = |state: &State| state.federated_domains().len();
+            assert_eq!(cluster.server.context.consensus.read(count), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resource_begins_and_ends_a_federation_that_no_operator_has() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        let context = &cluster.server.context;
         let path = format!("{PATH}/partner");
         let partner = json!({"spec": {
             "trustDomain": "partner.test",

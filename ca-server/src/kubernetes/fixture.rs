@@ -8,7 +8,7 @@ use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects, Memory
 use serde_json::{Value, json};
 
 use crate::api::fixture::{START_TIME, TestServer};
-use crate::state::FORMAT_WITHDRAWALS;
+use crate::state::{FORMAT_NEWEST, FORMAT_WITHDRAWALS};
 
 pub(super) const POD_PATH: &str = "/api/v1/namespaces/shop/pods/web-1";
 
@@ -37,6 +37,24 @@ impl TestCluster {
             api: KubernetesClient::new(host, access),
             _running: running,
         }
+    }
+
+    /// Raises the cluster to the newest format.
+    pub(super) async fn finish_upgrade(&self) {
+        let format = FORMAT_NEWEST;
+        let raise = command::Body::RaiseFormat(RaiseFormat { format });
+        assert_eq!(self.server.apply(raise).await.detail, "");
+    }
+
+    /// Waits for a warning about the object with this name, and returns its message.
+    pub(super) async fn warning_about(&self, name: &str) -> String {
+        let message = self.objects.wait_for("/api/v1/events", |event| {
+            let is_about = event.pointer("/involvedObject/name")? == name;
+            let message = event.get("message")?.as_str()?;
+            is_about.then(|| message.to_owned())
+        });
+        let limit = std::time::Duration::from_secs(100);
+        tokio::time::timeout(limit, message).await.unwrap()
     }
 
     /// Creates an entry for all nodes of the cluster `prod`.

@@ -121,8 +121,10 @@ impl TrustBundlePublisher {
         all.filter(|(_, bundle)| !bundle.x509.is_empty()).collect()
     }
 
+    /// Writes every bundle and deletes obsolete ones. A partner controls its bundle, so a rejected object must not stop
+    /// the others. Returns the first error.
     async fn publish(&self, wanted: &WantedBundles) -> Result<(), KubernetesError> {
-        let mut names = BTreeSet::new();
+        let (mut names, mut outcome) = (BTreeSet::new(), Ok(()));
         for (signer, bundle) in wanted {
             let name = format!("{}bundle", signer.trust_bundle_name_prefix());
             // Kubernetes rejects duplicate certificates.
@@ -138,10 +140,15 @@ impl TrustBundlePublisher {
                 },
             });
             let path = format!("{PATH}/{name}");
-            self.api.apply::<IgnoredAny>(&path, &object).await?;
+            match self.api.apply::<IgnoredAny>(&path, &object).await {
+                Ok(_) => {}
+                Err(error @ KubernetesError::Status { .. }) => outcome = outcome.and(Err(error)),
+                // The API server is unreachable, and each further request would wait for its timeout.
+                Err(error) => return Err(error),
+            }
             names.insert(name);
         }
-        self.delete_others(&names).await
+        outcome.and(self.delete_others(&names).await)
     }
 
     /// Deletes the objects that this cluster wrote and no longer needs.
@@ -155,15 +162,16 @@ impl TrustBundlePublisher {
         // Other Mintmark clusters in the same Kubernetes cluster use a different prefix.
         let own = self.signer.trust_bundle_name_prefix();
         let own = own.trim_end_matches(':');
+        let mut outcome = Ok(());
         for ClusterTrustBundle { metadata } in present.items.into_iter().flatten() {
             let name = metadata.name;
             let rest = name.strip_prefix(own);
             let is_own = rest.is_some_and(|rest| rest.starts_with([':', '.']));
             if is_own && !wanted.contains(&name) {
-                self.api.delete(&format!("{PATH}/{name}")).await?;
+                outcome = outcome.and(self.api.delete(&format!("{PATH}/{name}")).await);
             }
         }
-        Ok(())
+        outcome
     }
 }
 
@@ -232,5 +240,27 @@ mod tests {
             .unwrap();
         let own = format!("{PATH}/example.org:spiffe:bundle");
         assert!(cluster.objects.get(&own).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejected_bundle_does_not_stop_other_writes_and_deletions() {
+        let cluster = TestCluster::new().await;
+        let signer: SignerName = "example.org/spiffe".parse().unwrap();
+        let wanted = |domains: &[&str]| -> WantedBundles {
+            let domains = domains.iter().map(|name| TrustDomain::parse(name).unwrap());
+            let signers = domains.map(|domain| signer.for_federated_domain(&domain).unwrap());
+            signers.map(|one| (one, Arc::new(partner()))).collect()
+        };
+        let path = |domain: &str| format!("{PATH}/example.org:spiffe.{domain}:bundle");
+        let context = cluster.server.context.clone();
+        let publisher = TrustBundlePublisher::new(context, cluster.api.clone(), signer.clone());
+        publisher.publish(&wanted(&["ended.test"])).await.unwrap();
+        assert!(cluster.objects.get(&path("ended.test")).is_some());
+
+        cluster.objects.reject_writes(&path("a.test"));
+        let published = publisher.publish(&wanted(&["a.test", "b.test"])).await;
+        assert!(published.unwrap_err().to_string().contains("a.test"));
+        assert!(cluster.objects.get(&path("b.test")).is_some());
+        assert!(cluster.objects.get(&path("ended.test")).is_none());
     }
 }

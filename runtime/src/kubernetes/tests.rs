@@ -150,3 +150,24 @@ async fn a_watch_tells_all_objects_and_then_each_change() {
     let deleted = watch.next::<Value>().await.unwrap();
     assert!(matches!(deleted, ObjectChange::Deleted(_)), "{deleted:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_is_not_a_list_is_not_an_empty_list() {
+    let version = json!({"resourceVersion": "1"});
+    for (response, is_list) in [
+        (json!({}), false),
+        (json!({"metadata": version}), false),
+        (json!({"metadata": {}, "items": []}), false),
+        (json!({"metadata": version, "items": []}), true),
+        (json!({"metadata": version, "items": null}), true),
+    ] {
+        let machine = MemoryHost::new(Timestamp::from_unix_secs(1_790_000_000), 1);
+        let body = axum::Json(response.clone());
+        let router = Router::new().route("/api/v1/pods", get(|| async { body }));
+        let api = FakeKubernetesApi::start(&machine.host(), "127.0.0.1:6443", FOLDER, router).await;
+        let mut watch = asking(&api, "token: one").watch("/api/v1/pods", "");
+        let listed = watch.next::<Value>().await.ok();
+        let empty = ObjectChange::Snapshot(Vec::new());
+        assert_eq!(listed, is_list.then_some(empty), "{response}");
+    }
+}

@@ -62,9 +62,11 @@ struct ListMetadata {
 }
 
 #[derive(Deserialize)]
+#[serde(bound = "T: DeserializeOwned")]
 struct ObjectList<T> {
-    #[serde(default)]
     metadata: ListMetadata,
+    /// Required, or any JSON object would mean that all objects were deleted. Go encodes an empty list as `null`.
+    #[serde(deserialize_with = "Option::deserialize")]
     items: Option<Vec<T>>,
 }
 
@@ -127,6 +129,10 @@ impl ObjectWatch {
         loop {
             let path = format!("{}&limit={PAGE}&continue={next}", self.path);
             let page: ObjectList<T> = self.api.get(&path).await?;
+            if page.metadata.resource_version.is_empty() {
+                let problem = "the list has no resourceVersion".to_owned();
+                return Err(KubernetesError::UnexpectedResponse(problem));
+            }
             all.extend(page.items.into_iter().flatten());
             next = page.metadata.next;
             if next.is_empty() {

@@ -18,7 +18,7 @@ pub struct RawEntrySettings {
     pub class_name: Option<String>,
     /// Whether resources without a `className` are handled too.
     pub watch_classless: bool,
-    /// Whether resources may assign identities that can administer the cluster.
+    /// Whether resources may assign identities that lead to a role or a secret.
     pub allow_roles: bool,
 }
 

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::settings::RawEntrySettings;
 use super::*;
+use crate::kubernetes::deletion_brake::CONFIRMATION_DELAY;
 use crate::kubernetes::fixture::{POD_PATH, TestCluster, pod};
 use crate::kubernetes::settings::RawKubernetes;
 
@@ -18,7 +19,10 @@ const ISTIO_STYLE: &str =
 
 /// A cluster with a node, a pod and a namespace, whose resources become entries.
 async fn cluster(raw: RawEntrySettings) -> TestCluster {
-    let cluster = TestCluster::new().await;
+    with_reconciler(TestCluster::new().await, raw)
+}
+
+fn with_reconciler(cluster: TestCluster, raw: RawEntrySettings) -> TestCluster {
     let objects = &cluster.objects;
     objects.put(
         "/api/v1/nodes/node1",
@@ -219,4 +223,110 @@ async fn services_of_a_pod_become_dns_names_if_asked() {
             "web.shop.svc.cluster.local"
         ]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_slice_reaches_neither_pods_nor_names_of_other_namespaces() {
+    let cluster = cluster(RawEntrySettings::default()).await;
+    let put_slice = |namespace: &str, name: &str, service: &str| {
+        let slice = json!({
+            "metadata": {"uid": name, "labels": {"kubernetes.io/service-name": service}},
+            "endpoints": [{"targetRef": {"kind": "Pod", "uid": "pod-uid"}}],
+        });
+        let slices = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+        cluster.objects.put(&format!("{slices}/{name}"), slice);
+    };
+    put_slice("shop", "a", "db.pay.svc.cluster.local");
+    put_slice("other", "b", "no_dns_name");
+    put_slice("other", "c", "db");
+    let spec = json!({"spiffeIDTemplate": ISTIO_STYLE, "autoPopulateDNSNames": true});
+    cluster
+        .objects
+        .put(&format!("{IDS}/named"), spiffe_id(spec));
+    assert_eq!(entries(&cluster, 1).await.len(), 1);
+    let consensus = &cluster.server.context.consensus;
+    let names = |state: &State| state.entries().next().unwrap().dns_names.clone();
+    assert_eq!(consensus.read(names), [""; 0]);
+
+    put_slice("shop", "a", "web");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(consensus.read(names)[0], "web");
+}
+
+fn static_entry(name: &str, path: &str, parent: &str) -> Value {
+    json!({"metadata": {"uid": name}, "spec": {
+        "spiffeID": format!("spiffe://example.org{path}"),
+        "parentID": format!("spiffe://example.org{parent}"),
+        "selectors": ["unix:uid:5"],
+    }})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resource_neither_moves_nor_reaches_an_admin_identity_in_any_format() {
+    for is_upgraded in [false, true] {
+        let cluster = cluster(RawEntrySettings::default()).await;
+        if is_upgraded {
+            cluster.finish_upgrade().await;
+        }
+        let put = |name: &str, path: &str, parent: &str| {
+            let entry = static_entry(name, path, parent);
+            cluster
+                .objects
+                .put(&format!("{STATIC_ENTRIES}/{name}"), entry);
+        };
+        put("robot", "/robot", "/ci");
+        let before = entries(&cluster, 1).await;
+        let admin = Entry {
+            admin: true,
+            ..crate::state::testing::entry(
+                "admin",
+                "/spire/agent/x509pop/7",
+                "/robot",
+                &["unix:uid:0"],
+            )
+        };
+        let create = CreateEntries {
+            entries: vec![admin],
+        };
+        cluster
+            .server
+            .apply(command::Body::CreateEntries(create))
+            .await;
+
+        put("robot", "/robot", "/mine");
+        put("exchange", "/spire-exchange/7", "/mine");
+        for name in ["robot", "exchange"] {
+            let message = cluster.warning_about(name).await;
+            assert!(message.contains("allow_roles"), "{message}");
+            let resource = cluster.objects.get(&format!("{STATIC_ENTRIES}/{name}"));
+            assert_eq!(resource.unwrap()["status"]["set"], false);
+        }
+        assert_eq!(entries(&cluster, 1).await, before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_omits_most_objects_deletes_only_after_a_second_list() {
+    let cluster = TestCluster::new().await;
+    for number in 0..12 {
+        let (id, path) = (format!("k8s.s{number}.static.prod"), format!("/s{number}"));
+        cluster.create(&id, "/nodes", &path, &["unix:uid:5"]).await;
+    }
+    let cluster = with_reconciler(cluster, RawEntrySettings::default());
+    let count = || cluster.server.context.consensus.read(State::entry_count);
+    tokio::time::sleep(CONFIRMATION_DELAY / 3).await;
+    assert_eq!(count(), 12);
+
+    // Two objects turn out to exist. An explicit deletion does not wait.
+    for name in ["s0", "s1"] {
+        let entry = static_entry(name, &format!("/{name}"), "/nodes");
+        cluster
+            .objects
+            .put(&format!("{STATIC_ENTRIES}/{name}"), entry);
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.objects.delete(&format!("{STATIC_ENTRIES}/s1"));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(count(), 11);
+    assert_eq!(entries(&cluster, 1).await, ["/s0 < /nodes: unix:uid:5"]);
 }

@@ -34,6 +34,22 @@ pub enum ViewChange {
     Services(ObjectChange<ServicePods>),
 }
 
+impl ViewChange {
+    /// Returns true for a complete list, in which objects are deleted by omission.
+    #[must_use]
+    pub fn is_list(&self) -> bool {
+        matches!(
+            self,
+            Self::SpiffeIds(ObjectChange::Snapshot(_))
+                | Self::StaticEntries(ObjectChange::Snapshot(_))
+                | Self::Namespaces(ObjectChange::Snapshot(_))
+                | Self::Nodes(ObjectChange::Snapshot(_))
+                | Self::Pods(ObjectChange::Snapshot(_))
+                | Self::Services(ObjectChange::Snapshot(_))
+        )
+    }
+}
+
 /// The outcome of one `ClusterSPIFFEID` for one pod, or of a static entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntryOutcome {
@@ -146,11 +162,15 @@ impl KubernetesView {
             ViewChange::Services(change) => {
                 let services = &mut self.services;
                 for (uid, before) in services.update(change, |one| &one.slice_uid, |_| true) {
-                    let none = BTreeSet::new();
-                    let before = before.as_ref().map_or(&none, |one| &one.pod_uids);
-                    let now = services.get(&uid).map_or(&none, |one| &one.pod_uids);
+                    let [before, now] = [before.as_ref(), services.get(&uid)].map(|slice| {
+                        let members = slice.into_iter().flat_map(|slice| {
+                            slice.pod_uids.iter().map(|pod| (pod, &slice.service))
+                        });
+                        members.collect::<BTreeSet<_>>()
+                    });
+                    let changed = before.symmetric_difference(&now);
                     self.dirty_owner_uids
-                        .extend(before.symmetric_difference(now).cloned());
+                        .extend(changed.map(|(pod, _)| (*pod).clone()));
                 }
             }
         }
@@ -289,7 +309,7 @@ impl KubernetesView {
         for (resource, rule) in rules {
             let by = &resource.metadata.uid;
             let names = match rule.adds_service_dns_names {
-                true => self.service_names(uid),
+                true => self.service_names(&pod.metadata),
                 false => Vec::new(),
             };
             let id = self.entry_id(uid, by);
@@ -309,12 +329,14 @@ impl KubernetesView {
         checked.map(|()| entry).map_err(|error| error.to_string())
     }
 
-    /// Returns the DNS names of the services that a pod backs.
-    fn service_names(&self, pod_uid: &str) -> Vec<String> {
+    /// Returns the DNS names of the services that a pod backs. A slice can name any pod, but counts only in its own
+    /// namespace.
+    fn service_names(&self, pod: &ObjectMetadata) -> Vec<String> {
         let all = self.services.values();
-        let own = all.filter(|one| one.pod_uids.contains(pod_uid));
+        let own = all.filter(|one| one.pod_uids.contains(&pod.uid));
+        let services = own.filter_map(|one| one.service.as_ref());
         let mut names = BTreeSet::new();
-        for (service, namespace) in own.filter_map(|one| one.service.as_ref()) {
+        for (service, namespace) in services.filter(|(_, namespace)| *namespace == pod.namespace) {
             let full = format!("{service}.{namespace}");
             names.extend([service.clone(), full.clone(), format!("{full}.svc")]);
             if !self.settings.cluster_domain.is_empty() {

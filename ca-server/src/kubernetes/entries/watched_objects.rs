@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_runtime::kubernetes::is_object_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -31,7 +32,7 @@ pub struct PodOrNode {
 #[serde(from = "EndpointSlice")]
 pub struct ServicePods {
     pub slice_uid: String,
-    /// The service's name and namespace.
+    /// The service's name and namespace; `None` unless the slice's label is a valid service name.
     pub service: Option<(String, String)>,
     pub pod_uids: BTreeSet<String>,
 }
@@ -86,6 +87,8 @@ impl PodOrNode {
 impl From<EndpointSlice> for ServicePods {
     fn from(slice: EndpointSlice) -> Self {
         let service = slice.metadata.labels.get("kubernetes.io/service-name");
+        // Kubernetes does not validate the label. A name with dots could be that of another namespace's service.
+        let service = service.filter(|name| is_object_name(name) && !name.contains('.'));
         let namespace = slice.metadata.namespace;
         let endpoints = slice.endpoints.into_iter().flatten();
         Self {

@@ -1,7 +1,7 @@
-//! The objects of a small Kubernetes API, which can be listed, followed and changed.
+//! The objects of a fake Kubernetes API, which can be listed, watched and modified.
 //!
-//! Always holds: each change gives an object a new version, and a change with an old version is refused. Not here: rights,
-//! schemas, and fields that the real API fills in.
+//! Every change increments the object's version, and a change based on an old version is rejected. Authorization,
+//! schemas and defaulted fields are not modelled.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,7 +15,7 @@ use futures_util::stream;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-/// All objects. A clone has the same ones.
+/// The object store. Clones share it.
 #[derive(Clone, Debug)]
 pub struct FakeKubernetesObjects(Arc<watch::Sender<ObjectStore>>);
 
@@ -25,6 +25,8 @@ struct ObjectStore {
     /// By their paths.
     objects: BTreeMap<String, Value>,
     changes: Vec<ObjectEvent>,
+    /// Paths at which every write is rejected.
+    rejected_paths: Vec<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,7 +44,7 @@ impl Default for FakeKubernetesObjects {
 }
 
 impl FakeKubernetesObjects {
-    /// Serves them at their paths.
+    /// Returns a router that serves the objects at their paths.
     pub fn router(&self) -> Router {
         let objects = self.clone();
         Router::new().fallback(async move |method: Method, uri: Uri, body: String| {
@@ -50,7 +52,7 @@ impl FakeKubernetesObjects {
         })
     }
 
-    /// Puts an object at its path, whether there is one or not.
+    /// Creates or replaces the object at `path`.
     pub fn put(&self, path: &str, object: Value) {
         self.0.send_modify(|store| {
             store.put(path, object);
@@ -62,6 +64,12 @@ impl FakeKubernetesObjects {
         self.0.send_modify(|store| {
             store.delete(path);
         });
+    }
+
+    /// Rejects every later write to this path, as validation would.
+    pub fn reject_writes(&self, path: &str) {
+        self.0
+            .send_modify(|store| store.rejected_paths.push(path.to_owned()));
     }
 
     /// The object at a path.
@@ -105,6 +113,10 @@ impl FakeKubernetesObjects {
                 .and_then(|text| text.parse().ok());
             return self.follow(path.to_owned(), since.unwrap_or_default());
         }
+        if method != Method::GET && self.0.borrow().rejected_paths.iter().any(|one| one == path) {
+            let refusal = json!({"message": format!("{path} is invalid")});
+            return (StatusCode::UNPROCESSABLE_ENTITY, axum::Json(refusal)).into_response();
+        }
         let body = || serde_json::from_str::<Value>(body).unwrap();
         let mut answer = (
             StatusCode::NOT_FOUND,
@@ -140,7 +152,7 @@ impl FakeKubernetesObjects {
         (status, axum::Json(object)).into_response()
     }
 
-    /// A line for each change of one kind since a version.
+    /// Streams one line per change to a collection after version `since`.
     fn follow(&self, collection: String, since: u64) -> Response {
         let changed = self.0.subscribe();
         let lines = stream::unfold((changed, since), move |(mut changed, since)| {
@@ -265,7 +277,7 @@ fn is_object_path(path: &str) -> bool {
     parts.is_multiple_of(2)
 }
 
-/// Where the objects of the same kind are, in all namespaces.
+/// Returns the path of an object's collection across all namespaces.
 fn collection_of(path: &str) -> String {
     let mut parts: Vec<&str> = path.split('/').collect();
     parts.pop();
