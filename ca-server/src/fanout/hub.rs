@@ -83,6 +83,12 @@ impl Hub {
         if let Some(urgency) = shared.urgency_since(&self.shared) {
             open.wakes.push_all(urgency);
         }
+        let (before, after) = (&self.shared.privileged_ids, &shared.privileged_ids);
+        if !Arc::ptr_eq(before, after) {
+            for (agent, urgency) in state.agents_with_changed_privileges(before, after).agents {
+                open.queue_agent(agent, urgency);
+            }
+        }
         let visited = match &affected {
             Ok(affected) => {
                 for (agent, urgency) in &affected.agents {

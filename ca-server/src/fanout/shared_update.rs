@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::mintmark::agent::v1 as wire;
 
-use crate::state::{State, StatePosition, Urgency};
+use crate::state::{PrivilegedIds, State, StatePosition, Urgency};
 
 /// The trust bundle, the tainted authorities and the defaults at one position.
 #[derive(Debug)]
@@ -16,10 +16,12 @@ pub struct SharedUpdate {
     pub(super) tainted: Vec<String>,
     pub(super) taint_spreads: Vec<wire::TaintSpread>,
     pub(super) defaults: Option<wire::Defaults>,
+    /// Each agent gets only its own share. Replaced only when its content changes, so it is compared by address.
+    pub(super) privileged_ids: Arc<PrivilegedIds>,
 }
 
 impl SharedUpdate {
-    fn new(state: &State, previous: Option<&Self>) -> Self {
+    fn new(state: &State, previous: Option<&Self>, privileged_ids: Arc<PrivilegedIds>) -> Self {
         let trust = state.cluster_authorities();
         let bundle = match previous.filter(|previous| previous.has_trust(trust.as_ref())) {
             Some(previous) => previous.bundle.clone(),
@@ -38,6 +40,7 @@ impl SharedUpdate {
             taint_spreads: spreads.collect(),
             tainted: tainted.iter().map(|one| one.id.clone()).collect(),
             defaults: defaults(state),
+            privileged_ids,
         }
     }
 
@@ -74,14 +77,25 @@ impl SharedUpdateCache {
         let position = state.position();
         let shared = match cached.take() {
             Some((at, shared)) if at == position => shared,
-            Some((_, previous)) => {
-                let next = SharedUpdate::new(state, Some(&previous));
-                match next.urgency_since(&previous) {
-                    Some(_) => Arc::new(next),
-                    None => previous,
+            Some((at, previous)) => {
+                let known = &previous.privileged_ids;
+                let rebuilt = state
+                    .may_outdate_privileged_ids(known, at)
+                    .then(|| state.privileged_ids());
+                let changed = rebuilt.filter(|rebuilt| *rebuilt != **known);
+                let is_changed = changed.is_some();
+                let privileged_ids = changed.map_or_else(|| Arc::clone(known), Arc::new);
+                let next = SharedUpdate::new(state, Some(&previous), privileged_ids);
+                match is_changed || next.urgency_since(&previous).is_some() {
+                    true => Arc::new(next),
+                    false => previous,
                 }
             }
-            None => Arc::new(SharedUpdate::new(state, None)),
+            None => Arc::new(SharedUpdate::new(
+                state,
+                None,
+                state.privileged_ids().into(),
+            )),
         };
         *cached = Some((position, Arc::clone(&shared)));
         shared

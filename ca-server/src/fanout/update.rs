@@ -1,8 +1,8 @@
 //! Computes the next update for an agent.
 //!
 //! An update takes the agent from what it was sent to the current state, at one position. It is incremental while the
-//! state remembers every change since the agent's position, and complete otherwise. An agent never learns the IDs of
-//! entries that it was not authorized for.
+//! state remembers every change since the agent's position and shares its history up to there, and complete otherwise.
+//! An agent never learns the IDs of entries that it was not authorized for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +25,7 @@ pub struct AgentSyncState {
     /// Of the trust domains that its entries federate with; `None` if the cluster has no bundle for one.
     foreign_bundles: BTreeMap<TrustDomain, Option<Arc<Bundle>>>,
     node: Option<wire::Node>,
+    privileged_ids: Option<wire::PrivilegedIds>,
     namesake_expiry: Option<Timestamp>,
     /// Of the last update that was sent.
     position: Option<StatePosition>,
@@ -78,6 +79,7 @@ impl AgentUpdate {
             || !self.update.removed_bundles.is_empty()
             || self.update.defaults.is_some()
             || self.update.node.is_some()
+            || self.update.privileged_ids.is_some()
     }
 
     /// Removes the bundles and defaults that an agent at position `seen` already has.
@@ -112,6 +114,23 @@ impl AgentUpdate {
 #[error("the agent has seen a later position than this server")]
 pub struct AgentAheadError;
 
+/// The last update that a reconnecting agent applied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ResumePoint {
+    pub position: StatePosition,
+    /// See [`State::history_fingerprint`]. 0 if the agent or its last server is of release 0.3.
+    pub history_fingerprint: u64,
+}
+
+impl ResumePoint {
+    /// Returns the position if the agent reached it through the same history as `state`.
+    #[must_use]
+    pub fn position_in(self, state: &State) -> Option<StatePosition> {
+        let own = state.history_fingerprint(self.position)?;
+        (own == self.history_fingerprint).then_some(self.position)
+    }
+}
+
 impl AgentSyncState {
     /// The state of an agent that has seen everything up to `resume_from`, and the first update for it.
     ///
@@ -121,12 +140,13 @@ impl AgentSyncState {
         state: &State,
         shared: Arc<SharedUpdate>,
         agent: &SpiffeId,
-        resume_from: Option<StatePosition>,
+        resume_from: Option<ResumePoint>,
         now: Timestamp,
     ) -> Result<(Self, AgentUpdate), AgentAheadError> {
-        if resume_from.is_some_and(|seen| seen > state.position()) {
+        if resume_from.is_some_and(|seen| seen.position > state.position()) {
             return Err(AgentAheadError);
         }
+        let resume_from = resume_from.and_then(|seen| seen.position_in(state));
         let mut told = Self {
             cursor: resume_from.map(|seen| EntryCursor::resumed(seen, now)),
             ..Self::default()
@@ -195,10 +215,12 @@ impl AgentSyncState {
         let has_defaults = told.is_some_and(|told| told.defaults == shared.defaults);
         let mut update = wire::Update {
             position: Some(position_to_wire(state.position())),
+            history_fingerprint: state.history_fingerprint(state.position()).unwrap_or(0),
             tainted_authorities: shared.tainted.clone(),
             taint_spreads: shared.taint_spreads.clone(),
             defaults: shared.defaults.as_ref().filter(|_| !has_defaults).cloned(),
             node: self.changed_node(state, agent, now),
+            privileged_ids: self.changed_privileged_ids(state, &shared, agent, now),
             ..Default::default()
         };
         self.add_foreign_bundles(state, &delta.federated_domains, &mut update);
@@ -207,6 +229,23 @@ impl AgentSyncState {
             own_bundle: shared.bundle.clone().filter(|_| !has_bundle),
             delta,
         }
+    }
+
+    fn changed_privileged_ids(
+        &mut self,
+        state: &State,
+        shared: &SharedUpdate,
+        agent: &SpiffeId,
+        now: Timestamp,
+    ) -> Option<wire::PrivilegedIds> {
+        let ids = state.privileged_ids_of_agent(&shared.privileged_ids, agent, now);
+        let spiffe_ids = ids.into_iter().map(ToString::to_string).collect();
+        let list = Some(wire::PrivilegedIds { spiffe_ids });
+        if self.privileged_ids == list {
+            return None;
+        }
+        self.privileged_ids.clone_from(&list);
+        list
     }
 
     fn changed_node(

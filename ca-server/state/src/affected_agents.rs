@@ -14,6 +14,7 @@ use super::State;
 use super::change_log::Change;
 use super::event::{Event, EventsDropped, StatePosition};
 use super::node_names::names_its_parent;
+use super::privileged_ids::PrivilegedIds;
 
 /// A change that affects more agents than this is a broadcast.
 const BROADCAST_THRESHOLD: usize = 64;
@@ -162,6 +163,20 @@ impl State {
         affected.visited = affected.visited.saturating_add(touched.entry_count);
         self.add_agents_under(touched, now, &mut affected);
         Ok(affected)
+    }
+
+    /// The agents whose share of the privileged IDs may differ between two indexes.
+    #[must_use]
+    pub fn agents_with_changed_privileges<'a>(
+        &'a self,
+        before: &'a PrivilegedIds,
+        after: &'a PrivilegedIds,
+    ) -> AffectedAgents<'a> {
+        let (graph, mut affected) = (self.entry_graph(), AffectedAgents::default());
+        for parent in before.differing_parents(after).collect::<BTreeSet<_>>() {
+            affected.add(graph.agents_under(parent), Urgency::Denial);
+        }
+        affected
     }
 
     /// When the next entry expires after `now`.

@@ -86,6 +86,8 @@ pub enum Event {
     CheckpointSigned,
     /// Another trust domain has another bundle, or none any more.
     FederatedBundleChanged(TrustDomain),
+    /// Something other than an entry or an agent changed which identities lead to a role, such as a grant.
+    PrivilegesChanged,
 }
 
 /// Events after the asked position are no longer all remembered: send everything.
@@ -135,6 +137,12 @@ impl<T> History<T> {
     pub(super) fn get(&self, number: u64) -> Option<&T> {
         let offset = usize::try_from(number.checked_sub(self.first_number)?).ok()?;
         self.items.get(offset).map(|(_, item)| item)
+    }
+
+    /// The last item that was pushed at or before `position`, if it is still remembered.
+    pub(super) fn last_until(&self, position: StatePosition) -> Option<&T> {
+        let count = self.items.partition_point(|(at, _)| *at <= position);
+        self.items.get(count.checked_sub(1)?).map(|(_, item)| item)
     }
 
     pub(super) fn next_number(&self) -> u64 {

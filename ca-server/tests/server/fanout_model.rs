@@ -12,12 +12,14 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1::{Node, Update};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    BanAgent, CreateEntries, DeleteEntries, EvictAgent, PruneExpired, PutFederation,
+    BanAgent, CreateEntries, DeleteEntries, EvictAgent, PruneExpired, PutFederation, PutGrant,
     RemoveFederation, UpdateEntries, update_entries,
 };
-use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_proto::mintmark::state::v1::{Entry, Role};
 use mintmark_state::testing::*;
-use mintmark_state::{ENTRY_BATCH_MAX, EVENTS_MAX, NAMESAKES_MAX, State, StatePosition, Urgency};
+use mintmark_state::{
+    ENTRY_BATCH_MAX, EVENTS_MAX, NAMESAKES_MAX, PrivilegedIds, State, StatePosition, Urgency,
+};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -36,6 +38,7 @@ struct Cache {
     entries: BTreeMap<String, (u64, bool)>,
     bundles: BTreeMap<String, u64>,
     node: Node,
+    privileged_ids: BTreeSet<String>,
 }
 
 impl Cache {
@@ -45,7 +48,11 @@ impl Cache {
         cache
             .bundles
             .insert(TRUST_DOMAIN.into(), state.bundle_sequence());
+        let privileged = state.ids_leading_to_roles();
         for entry in state.authorized_entries(agent, now) {
+            if privileged.contains(&entry.spiffe_id) {
+                cache.privileged_ids.insert(entry.spiffe_id.to_string());
+            }
             let holders = state.agents_that_may_serve(&entry.parent_id, &entry.selectors);
             let is_shared = holders
                 .iter()
@@ -96,6 +103,9 @@ impl Cache {
         if let Some(node) = &update.node {
             self.node = node.clone();
         }
+        if let Some(list) = &update.privileged_ids {
+            self.privileged_ids = list.spiffe_ids.iter().cloned().collect();
+        }
     }
 }
 
@@ -113,6 +123,7 @@ struct Fleet {
     shared: SharedUpdateCache,
     agents: Vec<Agent>,
     dispatched: (StatePosition, Timestamp),
+    privileged_ids: PrivilegedIds,
     visited: usize,
     wakeups: usize,
     entries_sent: usize,
@@ -124,6 +135,7 @@ impl Fleet {
         let cluster = TestCluster::with_governance();
         let mut fleet = Self {
             dispatched: (cluster.state.position(), cluster.timestamp()),
+            privileged_ids: cluster.state.privileged_ids(),
             cluster,
             shared: SharedUpdateCache::default(),
             agents: Vec::new(),
@@ -163,6 +175,7 @@ impl Fleet {
             test_spiffe_id(&agent_path(number)),
             self.agents[number].position,
         );
+        let seen = seen.map(|position| crate::fanout_resume::resume_point(state, position));
         let opened = AgentSyncState::resume(state, self.shared.get(state), &id, seen, now);
         let (mut stream, news) = opened.unwrap();
         self.visited += stream.take_entries_visited();
@@ -208,8 +221,11 @@ impl Fleet {
         let (position, time) = self.dispatched;
         let affected = state.affected_agents(position, time, now).ok();
         self.visited += affected.as_ref().map_or(0, |affected| affected.visited);
+        let before = std::mem::replace(&mut self.privileged_ids, state.privileged_ids());
+        let changed = state.agents_with_changed_privileges(&before, &self.privileged_ids);
         for (number, agent) in self.agents.iter_mut().enumerate() {
             let id = test_spiffe_id(&agent_path(number));
+            agent.is_woken |= changed.agents.contains_key(&id);
             let deadline = agent
                 .stream
                 .as_ref()
@@ -558,4 +574,44 @@ fn a_ban_is_more_urgent_than_a_change_for_the_whole_fleet() {
         (urgency(50), urgency(0)),
         (Urgency::Denial, Urgency::Broadcast)
     );
+}
+
+#[test]
+fn only_the_agents_that_serve_an_identity_learn_that_it_leads_to_an_admin() {
+    let mut fleet = Fleet::new(20, |_| &["rack:1"]);
+    let exchangeable = "/spire-exchange/rack/7";
+    fleet.put(entry("svid", &agent_path(3), exchangeable, &["unix:uid:1"]));
+    let admin = Entry {
+        admin: true,
+        ..entry(
+            "admin",
+            "/spire/agent/x509pop/rack/7",
+            "/admin",
+            &["unix:uid:0"],
+        )
+    };
+    let (_, wakeups, _) = fleet.cost(|fleet| fleet.put(admin));
+    assert_eq!(wakeups, 1);
+    let listed = &fleet.agents[3].cache.privileged_ids;
+    assert_eq!(Vec::from_iter(listed), [&spiffe_id_text(exchangeable)]);
+    fleet.check();
+
+    let (position, _) = fleet.dispatched;
+    fleet.put_many(&agent_path(3), 0..10);
+    let state = &fleet.cluster.state;
+    assert!(!state.may_outdate_privileged_ids(&fleet.privileged_ids, position));
+
+    fleet.cost(|fleet| fleet.delete("admin".to_owned()));
+    assert!(fleet.agents[3].cache.privileged_ids.is_empty());
+
+    let who = format!("spiffe:id:{}", spiffe_id_text("/w4"));
+    let put = PutGrant {
+        grant: Some(grant(9, &[&who], Role::Admin, "/")),
+    };
+    let (_, wakeups, _) = fleet.cost(|fleet| fleet.command(Body::PutGrant(put)));
+    assert_eq!(
+        (wakeups, fleet.agents[3].cache.privileged_ids.len()),
+        (1, 1)
+    );
+    fleet.check();
 }

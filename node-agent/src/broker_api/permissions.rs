@@ -1,6 +1,6 @@
 //! The configured permissions of each broker.
 //!
-//! Anything not listed is denied, and a broker never receives an `admin` or `downstream` identity. `guard`
+//! Anything not listed is denied, and a broker never receives an identity that leads to privileges. `guard`
 //! authenticates the broker, and `local_api::represented_workload` checks that its process still has the identity that
 //! it presented.
 
@@ -33,8 +33,14 @@ pub struct BrokerPermission {
 impl BrokerPermission {
     /// Returns true if the broker may fetch this entry's identity.
     #[must_use]
-    pub fn allows_entry(&self, entry: &RegistrationEntry) -> bool {
-        let has_rights = entry.admin || entry.downstream;
+    pub fn allows_entry(
+        &self,
+        entry: &RegistrationEntry,
+        privileged_ids: &BTreeSet<SpiffeId>,
+    ) -> bool {
+        // Servers of release 0.3 report no privileged IDs, but their entries carry these flags.
+        let has_rights =
+            entry.admin || entry.downstream || privileged_ids.contains(&entry.spiffe_id);
         let is_in = |scope: &Scope| scope.contains_id(&entry.spiffe_id);
         !has_rights && self.workload_scopes.iter().any(is_in)
     }

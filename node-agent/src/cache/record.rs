@@ -1,9 +1,7 @@
-//! What the frames of the cache file say.
+//! Encodes state changes as cache file records, and replays them.
 //!
-//! Responsible for: turning the difference between two states into records, and records back
-//! into a state. Always holds: replaying the records of all differences in order gives the last
-//! state; a record that does not parse makes the whole file useless, never a wrong state.
-//! Not here: encryption (`frames`), when to write (`cache_file`).
+//! Replaying all records in order yields the latest state. A malformed record invalidates the whole file, and never
+//! produces a wrong state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,7 +15,7 @@ use mintmark_identity::{
     trust_domain::TrustDomain,
     validity::Validity,
 };
-use mintmark_proto::mintmark::state::v1 as pb;
+use mintmark_proto::mintmark::{agent::v1::PrivilegedIds, state::v1 as pb};
 use prost::Message;
 
 use super::{
@@ -28,7 +26,7 @@ use super::{
 /// How many entries, with their SVIDs, one frame of a snapshot holds. This keeps it below `FRAME_MAX`.
 const SNAPSHOT_FRAME_ENTRIES: usize = 500;
 
-/// One frame: everything that changed at once.
+/// One atomic set of changes.
 #[derive(Clone, PartialEq, Message)]
 pub struct CacheFrame {
     #[prost(message, repeated, tag = "1")]
@@ -45,6 +43,8 @@ pub struct CacheFrame {
     removed_svids: Vec<String>,
     #[prost(message, optional, tag = "7")]
     general: Option<StateMetadataRecord>,
+    #[prost(message, optional, tag = "8")]
+    privileged_ids: Option<PrivilegedIds>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -148,11 +148,12 @@ struct StateMetadataRecord {
     /// False in files of release 0.3, which has no `is_shared`.
     #[prost(bool, tag = "12")]
     are_entries_classified: bool,
+    #[prost(fixed64, tag = "13")]
+    history_fingerprint: u64,
     #[prost(string, optional, tag = "130")]
     jwt_issuer: Option<String>,
 }
 
-/// A record that is not one of ours.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a record of the cache is malformed: {0}")]
 pub struct RecordError(&'static str);
@@ -166,13 +167,14 @@ fn duration(seconds: u64) -> Option<Duration> {
 }
 
 impl CacheFrame {
-    /// What is in `after` and was not, or was otherwise, in `before`. `None` when nothing is.
+    /// Returns the changes from `before` to `after`, or `None` if there are none.
     #[must_use]
     pub fn diff(before: &AgentState, after: &AgentState) -> Option<Self> {
         let mut frame = Self::default();
         for id in after.changed_entries(before) {
             frame.diff_entry(&id, before, after);
         }
+        frame.diff_privileged_ids(before, after);
         frame.diff_metadata(before, after);
         (frame != Self::default()).then_some(frame)
     }
@@ -183,7 +185,7 @@ impl CacheFrame {
         state: &'a AgentState,
     ) -> impl Iterator<Item = Self> + 'a {
         let mut entries = state.entries.iter().peekable();
-        let mut is_done = false;
+        let (mut is_first, mut is_done) = (true, false);
         std::iter::from_fn(move || {
             if is_done {
                 return None;
@@ -194,6 +196,9 @@ impl CacheFrame {
             }
             // The position comes last, so that a truncated file does not claim to be complete.
             is_done = entries.peek().is_none();
+            if std::mem::take(&mut is_first) {
+                frame.diff_privileged_ids(empty, state);
+            }
             if is_done {
                 frame.diff_metadata(empty, state);
             }
@@ -215,6 +220,14 @@ impl CacheFrame {
             }
             (Some(_), None) => self.removed_svids.push(id.to_string()),
             _ => {}
+        }
+    }
+
+    fn diff_privileged_ids(&mut self, before: &AgentState, after: &AgentState) {
+        if before.privileged_ids != after.privileged_ids {
+            let ids = after.privileged_ids.iter().map(ToString::to_string);
+            let spiffe_ids = ids.collect();
+            self.privileged_ids = Some(PrivilegedIds { spiffe_ids });
         }
     }
 
@@ -249,10 +262,10 @@ impl CacheFrame {
             .collect();
     }
 
-    /// Reads a frame and applies it.
+    /// Decodes a frame and applies it to `state`.
     ///
     /// # Errors
-    /// When it is malformed; the state is then of no use.
+    /// Fails if the frame is malformed, in which case `state` must be discarded.
     pub fn replay(bytes: &[u8], state: &mut AgentState, now: Timestamp) -> Result<(), RecordError> {
         let frame = Self::decode(bytes).map_err(|_| RecordError("frame"))?;
         for id in &frame.removed_entries {
@@ -273,6 +286,11 @@ impl CacheFrame {
             if let Some(until) = record.in_use_until_ms {
                 state.set_in_use_until(&id, Timestamp::from_unix_millis(until));
             }
+        }
+        if let Some(list) = &frame.privileged_ids {
+            let ids = list.spiffe_ids.iter().map(|id| SpiffeId::parse(id));
+            let ids = ids.collect::<Result<_, _>>();
+            state.privileged_ids = Arc::new(ids.map_err(|_| RecordError("spiffe id"))?);
         }
         replay_bundles(&frame, state)?;
         for record in frame.svids {
@@ -368,6 +386,7 @@ impl StateMetadataRecord {
         Self {
             epoch: position.epoch,
             index: position.index,
+            history_fingerprint: state.history_fingerprint,
             last_update_ms: state.last_update_at.map_or(0, Timestamp::unix_millis),
             bundle_sequence: state.bundle_sequence,
             tainted_authorities: state
@@ -397,6 +416,7 @@ impl StateMetadataRecord {
             index: self.index,
         });
         state.last_update_at = known.then(|| Timestamp::from_unix_millis(self.last_update_ms));
+        state.history_fingerprint = self.history_fingerprint;
         state.bundle_sequence = self.bundle_sequence;
         state.has_unclassified_entries = !self.are_entries_classified;
         let tainted_authorities = self.tainted_authorities.into_iter();

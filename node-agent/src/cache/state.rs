@@ -1,10 +1,9 @@
-//! Everything the agent serves from, as one value.
+//! The agent's complete serving state, and how updates, new SVIDs and denials change it.
 //!
-//! Responsible for: how a server's update, a new SVID and a denial change that value. Always
-//! holds: positions only rise; an SVID is held only for an entry that is held, and is for that
-//! entry's SPIFFE ID; the authority that it leads to leaves the bundle only together with it; a
-//! denied agent holds no SVID. Not here: when to issue (`rotation_plan`), disk
-//! (`cache_file`), the wire (`sync`).
+//! - The position never moves backward.
+//! - Every SVID belongs to a cached entry and has that entry's SPIFFE ID.
+//! - An SVID is dropped when its trust anchor leaves the bundle.
+//! - A denied agent holds no SVIDs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,24 +38,23 @@ const REMOVED_KEYS_MAX: usize = 64;
 /// A position in the trust domain's history, compared epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ServerPosition {
-    /// Rises at every restore of the trust domain.
+    /// Increases with every restore of the trust domain.
     pub epoch: u64,
     /// Index in that epoch's log.
     pub index: u64,
 }
 
-/// The parts of an entry that an X.509-SVID is made from. When they change, so must the SVID.
+/// The entry fields that determine an X.509-SVID. Changing one requires a new SVID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateInputs {
     pub spiffe_id: SpiffeId,
     /// DNS names in the certificate.
     pub dns_names: Vec<String>,
-    /// The entry's wish for its lifetime.
+    /// The TTL that the entry requests.
     pub x509_svid_ttl: Option<Duration>,
 }
 
 impl CertificateInputs {
-    /// What this entry's SVID is made from.
     #[must_use]
     pub fn from_entry(entry: &RegistrationEntry) -> Self {
         Self {
@@ -70,9 +68,8 @@ impl CertificateInputs {
 /// An X.509-SVID of a workload, with its key.
 #[derive(Clone, Debug)]
 pub struct CachedSvid {
-    /// The entry it was issued for.
     pub entry_id: EntryId,
-    /// What of the entry it was made from.
+    /// The entry's fields at the time of issuance.
     pub issued_for: CertificateInputs,
     /// Certificates in DER, leaf first.
     pub chain: Vec<Vec<u8>>,
@@ -80,47 +77,46 @@ pub struct CachedSvid {
     pub key: SecretBytes,
     /// Certificate serial in hex.
     pub serial: String,
-    /// Which authority signed it.
+    /// The signing authority.
     pub authority_id: String,
-    /// The authority in the bundle that the chain leads to.
+    /// The trust anchor of the chain.
     pub anchor_id: String,
-    /// From when to when it holds.
     pub validity: Validity,
     /// When this agent received it.
     pub received_at: Timestamp,
-    /// When to renew it: drawn once, when it was received.
+    /// The renewal time, chosen randomly on receipt.
     pub renew_at: Timestamp,
-    /// The draw behind `renew_at`, which also spreads forced renewals.
+    /// The random value behind `renew_at`, which also spreads forced renewals.
     pub jitter_seed: u64,
 }
 
-/// What the trust domain tells every agent.
+/// Trust-domain settings that servers send to every agent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TrustDomainDefaults {
-    /// Lifetime of X.509-SVIDs whose entry says nothing.
+    /// Default TTL of X.509-SVIDs.
     pub x509_svid_ttl: Option<Duration>,
-    /// Lifetime of JWT-SVIDs whose entry says nothing.
+    /// Default TTL of JWT-SVIDs.
     pub jwt_svid_ttl: Option<Duration>,
     /// Whether certificates carry the alternative signature.
     pub uses_hybrid_signatures: bool,
     /// API addresses of the servers, to fail over to.
     pub servers: Vec<String>,
-    /// The hash of the trust-domain key; empty when no server has said it.
+    /// The hash of the trust-domain key. Empty if no server has reported it.
     pub trust_domain_key_pin: Vec<u8>,
-    /// `iss` of new JWT-SVIDs, empty if they have none; `None` when no server has said it.
+    /// `iss` of new JWT-SVIDs, empty if they have none. `None` if no server has reported it.
     pub jwt_issuer: Option<String>,
 }
 
-/// What this machine is called beside the agent's own ID.
+/// This node's aliases.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NodeAliases {
-    /// Permanent names, for entries.
+    /// Stable names that entries can use as their parent.
     pub names: Vec<String>,
-    /// Agents of other machines that joined with such a name.
+    /// Agents on other nodes that joined with one of these names.
     pub conflicting_agents: Vec<String>,
 }
 
-/// Why this agent may serve nothing any more.
+/// The reason that this agent may no longer serve identities.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AgentDenial {
     /// Banned: it may never attest again.
@@ -133,16 +129,18 @@ pub enum AgentDenial {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BundleChange {
     pub bundle: Arc<Bundle>,
-    /// The position of this content among those of its trust domain.
+    /// The bundle's sequence number within its trust domain.
     pub sequence: u64,
 }
 
-/// A server's update, checked.
+/// A validated update from a server.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ServerUpdate {
-    /// Where in the trust domain's history this leaves the agent.
+    /// The agent's position after this update.
     pub position: ServerPosition,
-    /// Whether it replaces all that the agent has.
+    /// Identifies the server's history up to `position`; 0 from servers of release 0.3.
+    pub history_fingerprint: u64,
+    /// Whether the update replaces the agent's entire state.
     pub complete: bool,
     /// New and changed entries.
     pub entries: Vec<RegistrationEntry>,
@@ -152,69 +150,71 @@ pub struct ServerUpdate {
     pub removed_entries: Vec<EntryId>,
     /// New and changed bundles.
     pub bundles: Vec<BundleChange>,
-    /// The authorities that the cluster obeys, if the own bundle changed. Servers of release 0.2 do not send them.
+    /// The authorities that the cluster trusts, if our own bundle changed. Servers of release 0.2 do not send them.
     pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
     /// Trust domains whose bundle is gone.
     pub removed_bundles: Vec<TrustDomain>,
     pub tainted_authorities: BTreeSet<String>,
-    /// Over how long to replace what some of them signed.
+    /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: BTreeMap<String, Duration>,
     /// Set when they changed.
     pub defaults: Option<TrustDomainDefaults>,
     /// Set when the names of this node changed.
     pub node: Option<NodeAliases>,
+    /// Set when [`AgentState::privileged_ids`] changed.
+    pub privileged_ids: Option<BTreeSet<SpiffeId>>,
 }
 
-/// Why an update was refused.
+/// The reason for rejecting an update.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// It is older than what the agent has seen.
+    /// It is older than the agent's state.
     #[error("the update is at position {}/{}, before {}/{}", update_position.epoch, update_position.index, current_position.epoch, current_position.index)]
     Stale {
-        /// Position of the update.
         update_position: ServerPosition,
-        /// Position of the agent.
         current_position: ServerPosition,
     },
-    /// It changes what the agent does not have.
+    /// It is incremental, but the agent has no state to apply it to.
     #[error("the first update is not complete")]
     FirstUpdateIncomplete,
-    /// Without its own bundle the agent cannot verify anybody.
+    /// Without its own bundle, the agent cannot verify any peer.
     #[error("the update leaves no bundle for the agent's own trust domain")]
     NoOwnBundle,
 }
 
-/// What the agent serves from. Change entries and SVIDs only through its methods, which log each change.
+/// The agent's serving state. Change entries and SVIDs only through its methods, which log each change.
 #[derive(Clone, Debug)]
 pub struct AgentState {
-    /// This agent's trust domain.
     pub trust_domain: TrustDomain,
-    /// Up to where it knows the trust domain's history; `None` before the first update.
+    /// The position of the last update, or `None` before the first.
     pub position: Option<ServerPosition>,
-    /// When the last update came.
+    /// Of the last update. Servers resume from `position` only if they have the same one.
+    pub history_fingerprint: u64,
     pub last_update_at: Option<Timestamp>,
     /// The entries it may serve.
     pub entries: CachedEntries,
     /// Whether some entries came from a server that does not report which ones are shared.
     pub has_unclassified_entries: bool,
-    /// Bundles, the own and the foreign.
+    /// Our own bundle and the federated ones.
     pub bundles: Arc<BundleSet>,
-    /// Whom the cluster obeys, as servers said with the own bundle.
+    /// The authorities that the cluster trusts, as sent with our own bundle.
     pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
     pub bundle_sequence: u64,
     /// Tainted authorities, and when the agent learned of each.
     pub tainted_authorities: Arc<BTreeMap<String, Timestamp>>,
-    /// Over how long to replace what some of them signed.
+    /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: Arc<BTreeMap<String, Duration>>,
-    /// What the trust domain tells every agent.
     pub defaults: TrustDomainDefaults,
-    /// What this machine is called; not kept on disk, because servers say it again.
+    /// Not persisted, because servers send it again.
     pub node: NodeAliases,
+    /// The SPIFFE IDs among its entries that lead to privileges, which brokers do not get. Servers of release 0.3 do not
+    /// report them, so the last list stays in force even across a complete update.
+    pub privileged_ids: Arc<BTreeSet<SpiffeId>>,
     /// X.509-SVIDs by entry.
     pub svids: CachedSvids,
-    /// Set when this agent may serve nothing any more.
+    /// Set if this agent is banned or evicted.
     pub denial: Option<AgentDenial>,
-    /// Streams have heard of all entries that expired up to this time.
+    /// Streams have been notified of all entry expiries up to this time.
     pub entry_expiry_notified_until: Timestamp,
     /// JWT keys that left the own bundle, the latest last.
     left_keys: Arc<Vec<String>>,
@@ -232,12 +232,13 @@ pub struct WorkloadIdentity {
 }
 
 impl AgentState {
-    /// The state before anything was heard.
+    /// Creates the empty state that precedes the first update.
     #[must_use]
     pub fn new(trust_domain: TrustDomain) -> Self {
         Self {
             trust_domain,
             position: None,
+            history_fingerprint: 0,
             last_update_at: None,
             entries: CachedEntries::default(),
             has_unclassified_entries: false,
@@ -248,6 +249,7 @@ impl AgentState {
             taint_spreads: Arc::default(),
             defaults: TrustDomainDefaults::default(),
             node: NodeAliases::default(),
+            privileged_ids: Arc::default(),
             svids: CachedSvids::default(),
             denial: None,
             entry_expiry_notified_until: Timestamp::UNIX_EPOCH,
@@ -263,7 +265,7 @@ impl AgentState {
         self.bundles.get(&self.trust_domain)
     }
 
-    /// Whether an authority with this id stands in the agent's own bundle.
+    /// Returns true if the agent's own bundle contains this X.509 authority.
     #[must_use]
     pub fn has_anchor(&self, id: &str) -> bool {
         let anchors = self.trust_bundle().map_or(&[][..], |bundle| &bundle.x509);
@@ -278,7 +280,7 @@ impl AgentState {
             || self.left_keys.iter().any(|kid| kid == jwt_authority)
     }
 
-    /// When to replace an SVID with this draw that this authority signed; `None` unless the authority is tainted.
+    /// Returns when to replace an SVID signed by this authority, or `None` if it is not tainted.
     #[must_use]
     pub fn taint_replacement_time(
         &self,
@@ -321,14 +323,14 @@ impl AgentState {
         self.change_log.record(id, self.entries.len());
     }
 
-    /// Epoch and sequence of the agent's own bundle: no statement that is older is believed.
+    /// Returns the epoch and sequence of the agent's own bundle. Older statements are rejected.
     #[must_use]
     pub fn bundle_epoch_and_sequence(&self) -> (u64, u64) {
         let epoch = self.position.map_or(0, |position| position.epoch);
         (epoch, self.bundle_sequence)
     }
 
-    /// What a caller with these selectors may have, in the order it is shown.
+    /// Returns a caller's identities, in response order.
     #[must_use]
     pub fn identities(
         &self,
@@ -367,8 +369,8 @@ impl AgentState {
     /// Applies a server's update.
     ///
     /// # Errors
-    /// When the update is older than what the agent knows or leaves it unable to serve; nothing
-    /// has changed then, and another server should be asked.
+    /// Fails if the update is stale or would leave the agent unable to serve. The state is then unchanged, and the
+    /// caller should try another server.
     pub fn apply(&mut self, mut update: ServerUpdate, now: Timestamp) -> Result<(), UpdateError> {
         match self.position {
             Some(current_position) if update.position < current_position => {
@@ -398,7 +400,7 @@ impl AgentState {
                 Some(update.cluster_authorities.clone().unwrap_or_else(unlisted));
         }
         self.change_entries(&mut update, now);
-        // Before the taint itself, which others wait for.
+        // Set this before the taint itself, which other tasks wait for.
         if *self.taint_spreads != update.taint_spreads {
             self.taint_spreads = Arc::new(update.taint_spreads);
         }
@@ -409,7 +411,13 @@ impl AgentState {
         if let Some(node) = update.node {
             self.node = node;
         }
+        if let Some(ids) = update.privileged_ids
+            && ids != *self.privileged_ids
+        {
+            self.privileged_ids = Arc::new(ids);
+        }
         self.position = Some(update.position);
+        self.history_fingerprint = update.history_fingerprint;
         self.last_update_at = Some(now);
         if !Arc::ptr_eq(&before, &self.bundles) {
             self.drop_unanchored_svids(&before);
@@ -513,7 +521,7 @@ impl AgentState {
         );
     }
 
-    /// Drops SVIDs whose authority stood in the bundle before and does not now: no peer accepts them.
+    /// Drops SVIDs whose trust anchor has left the bundle, since no peer accepts them.
     fn drop_unanchored_svids(&mut self, before: &BundleSet) {
         let Some(before) = before.get(&self.trust_domain) else {
             return;
@@ -535,8 +543,8 @@ impl AgentState {
         }
     }
 
-    /// Remembers keys that left the bundle. One that was never in it may be newer than the bundle, and its tokens
-    /// are good.
+    /// Records JWT keys that left the bundle. A key that was never in it may be newer than the bundle, so its tokens
+    /// remain valid.
     fn remember_left_keys(&mut self, before: &BundleSet) {
         let Some((before, now)) = before.get(&self.trust_domain).zip(self.trust_bundle()) else {
             return;
@@ -553,8 +561,8 @@ impl AgentState {
         }
     }
 
-    /// Takes an SVID in, unless its entry is gone, was replaced since the SVID was asked for,
-    /// or the agent is denied. Returns whether it was taken.
+    /// Stores an SVID, unless its entry was deleted or replaced since the request, or the agent is denied. Returns
+    /// whether it was stored.
     pub fn put_svid(&mut self, svid: Arc<CachedSvid>, arrival_number_at_request: u64) -> bool {
         let current = self.entries.get(&svid.entry_id).is_some_and(|held| {
             held.arrival_number == arrival_number_at_request
@@ -577,7 +585,7 @@ impl AgentState {
         was_held
     }
 
-    /// Forgets every SVID and entry: this agent is denied.
+    /// Marks the agent as denied and discards all SVIDs and entries.
     pub fn deny(&mut self, denial: AgentDenial) {
         self.denial = Some(denial);
         self.entries = CachedEntries::default();
@@ -585,21 +593,21 @@ impl AgentState {
         self.change_log = ChangeLog::default();
     }
 
-    /// Starts again as another agent, or after a denial has ended: servers have to send everything again.
+    /// Clears the denial and position, so that servers send a complete update. Used when the agent ID changes or a
+    /// denial ends.
     pub fn reset(&mut self) {
         self.denial = None;
         self.position = None;
     }
 
-    /// Starts again with a cluster that has taken the place of the one that it knows. Workloads keep what they have until the
-    /// first update.
+    /// Resets the state for a replacement cluster. Workloads keep their SVIDs until the first update.
     pub fn forget_cluster(&mut self) {
         self.reset();
         self.bundle_sequence = 0;
         self.cluster_authorities = None;
     }
 
-    /// Takes back an SVID that was read from the disk, if it is still of use.
+    /// Restores an SVID loaded from disk, if it is unexpired and still matches its entry.
     pub fn restore_svid(&mut self, svid: CachedSvid, now: Timestamp) -> bool {
         let current = self
             .entries

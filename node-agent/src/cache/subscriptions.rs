@@ -1,7 +1,7 @@
 //! Wakes only the workload streams that a change of the state affects.
 //!
-//! A stream depends on the entries that match its selectors, on their SVIDs, on the bundles, and on
-//! whether the agent is synchronized or denied.
+//! A stream depends on the entries that match its selectors, on their SVIDs, on the bundles, on which
+//! identities are privileged, and on whether the agent is synchronized or denied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,6 +77,7 @@ impl Subscriptions {
             after.entry_expiry_notified_until,
         );
         let affects_all = !Arc::ptr_eq(&before.bundles, &after.bundles)
+            || !Arc::ptr_eq(&before.privileged_ids, &after.privileged_ids)
             || before.denial != after.denial
             || before.position.is_some() != after.position.is_some()
             // The clock was set back, so expired entries may be valid again.

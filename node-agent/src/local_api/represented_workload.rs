@@ -1,8 +1,7 @@
-//! Workloads for which a broker asks.
+//! Tracks the process or pod that a broker represents, and decides which of its identities the broker may fetch.
 //!
-//! Responsible for: holding on to the process or pod that a broker named, and deciding what the broker may have of its
-//! identities. Always holds: both are attested, and what the broker may do is decided again for each answer, from the
-//! present state: a broker without its own identity gets nothing. Not here: who is a broker (`broker_api::permissions`).
+//! Both broker and workload are attested, and every response is authorized against the current state. A broker that
+//! loses its own identity gets nothing.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -21,22 +20,22 @@ use crate::{
     },
 };
 
-/// How soon it is noticed that a process has ended.
+/// Polling interval for detecting that a process has exited.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for a pod, of which the kubelet's list tells.
+/// Polling interval for detecting that a pod has left the kubelet's list.
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How old that list may be: a node with many pods answers with a megabyte.
+/// Maximum age of the cached pod list, which can be a megabyte on a busy node.
 const POD_LIST_AGE_MAX: Duration = Duration::from_secs(4);
 
-/// One particular process or pod, whatever later has its name.
+/// A specific process or pod, unaffected by later reuse of its PID or name.
 #[derive(Clone, Debug)]
 pub enum ResolvedWorkload {
     Process(UnixPeer),
-    /// With its UID.
+    /// Includes the pod's UID.
     Pod(PodReference),
 }
 
-/// A workload, and what the caller may have of it.
+/// A workload, and the broker's permission for it.
 #[derive(Clone, Debug)]
 pub(super) struct RepresentedWorkload {
     pub workload: ResolvedWorkload,
@@ -45,7 +44,7 @@ pub(super) struct RepresentedWorkload {
 }
 
 impl ResolvedWorkload {
-    /// Finds the workload that a broker names.
+    /// Resolves a broker's workload reference.
     async fn resolve(
         reference: WorkloadReference,
         broker: &UnixPeer,
@@ -72,7 +71,7 @@ impl ResolvedWorkload {
         }
     }
 
-    /// Its selectors. A pod is the same one from then on.
+    /// Returns the workload's selectors. A pod is pinned to its UID from then on.
     async fn attest(
         &mut self,
         workload_attestors: &WorkloadAttestors,
@@ -107,7 +106,6 @@ impl ResolvedWorkload {
         }
     }
 
-    /// Returns when it has ended.
     pub async fn wait_until_ended(&self, workload_attestors: &WorkloadAttestors) {
         loop {
             let has_ended = match self {
@@ -128,7 +126,7 @@ impl ResolvedWorkload {
     }
 }
 
-/// The agent cannot tell now what the workload is; it may later.
+/// Returns the retryable status for a failed workload attestation.
 fn not_attested(reason: &str) -> Status {
     let text = format!("the workload cannot be attested: {reason}");
     grpc_status::status_with_code(Code::Unavailable, code::CALLER_NOT_ATTESTED, &text)
@@ -143,7 +141,7 @@ impl RepresentedWorkload {
         Ok(())
     }
 
-    /// What a broker with these selectors may have of the workload now.
+    /// Returns the workload's identities that a broker with these selectors may currently fetch.
     pub(super) fn identities(
         &self,
         state: &AgentState,
@@ -160,15 +158,16 @@ impl RepresentedWorkload {
             return Err(grpc_status::broker_not_allowed(&text));
         }
         let mut identities = state.identities(&self.selectors, now);
-        identities.retain(|one| self.permission.allows_entry(&one.entry.entry));
+        let privileged = &state.privileged_ids;
+        identities.retain(|one| self.permission.allows_entry(&one.entry.entry, privileged));
         if identities.is_empty() {
             return Err(grpc_status::workload_not_entitled());
         }
         Ok(identities)
     }
 
-    /// By whom new tokens are counted: a workload cannot use up what others get through the same broker, nor what its
-    /// user gets from the Workload API.
+    /// Returns the token rate limit key. A workload cannot exhaust the quota of others behind the same broker, nor its
+    /// user's Workload API quota.
     pub(super) fn jwt_rate_limit_key(&self) -> String {
         let broker = &self.permission.spiffe_id;
         match &self.workload {
@@ -179,10 +178,10 @@ impl RepresentedWorkload {
 }
 
 impl LocalApiState {
-    /// Attests the workload for which a broker asks. What the caller may have is then what the broker may have of it.
+    /// Attests the workload that a broker references, and returns a caller that represents it.
     ///
     /// # Errors
-    /// When there is no such workload, or it cannot be attested.
+    /// Fails if the workload does not exist or cannot be attested.
     pub async fn attest_for_broker(
         &self,
         broker: AttestedCaller,

@@ -1,9 +1,7 @@
-//! From a server's update on the wire to one that can be applied.
+//! Parses and validates a server's update.
 //!
-//! Responsible for: parsing and checking every field. Always holds: an entry or foreign bundle
-//! that this agent cannot understand is taken as removed, since serving its older form could
-//! serve what was withdrawn; without the own bundle an update is refused whole. Not here:
-//! applying it (`cache::state`).
+//! An unparsable entry or federated bundle is treated as removed, since its previous version may have been withdrawn.
+//! If our own bundle is unparsable, the whole update is rejected.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,18 +17,15 @@ use crate::{
     code,
 };
 
-/// Why an update cannot be understood.
 #[derive(Debug, thiserror::Error)]
 pub enum ConvertError {
-    /// It does not say where it leaves the agent.
     #[error("the update has no position")]
     NoPosition,
-    /// The bundle of the agent's own trust domain is malformed.
     #[error("the bundle of the own trust domain is malformed")]
     OwnBundle(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Nobody keeps a tainted authority's SVIDs longer than a day.
+/// Upper limit on the renewal window of a tainted authority's SVIDs.
 const TAINT_SPREAD_MAX: Duration = Duration::from_secs(24 * 3600);
 
 fn taint_spreads(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, Duration> {
@@ -47,7 +42,7 @@ fn taint_spreads(wire: Vec<pb::TaintSpread>) -> BTreeMap<String, Duration> {
 /// Parses an update.
 ///
 /// # Errors
-/// When nothing of it can be used.
+/// Fails if the update has no position, or our own bundle is malformed.
 pub fn parse_update(
     wire: pb::Update,
     own_trust_domain: &TrustDomain,
@@ -58,6 +53,7 @@ pub fn parse_update(
             epoch: position.epoch,
             index: position.index,
         },
+        history_fingerprint: wire.history_fingerprint,
         complete: wire.complete,
         tainted_authorities: wire.tainted_authorities.into_iter().collect(),
         taint_spreads: taint_spreads(wire.taint_spreads),
@@ -65,6 +61,10 @@ pub fn parse_update(
         node: wire.node.map(|node| NodeAliases {
             names: node.names,
             conflicting_agents: node.namesakes,
+        }),
+        privileged_ids: wire.privileged_ids.map(|list| {
+            let ids = list.spiffe_ids.iter();
+            ids.filter_map(|id| id.parse().ok()).collect()
         }),
         ..ServerUpdate::default()
     };

@@ -482,3 +482,32 @@ async fn a_broker_has_a_share_of_streams_and_requests() {
     // Workloads have their own.
     assert!(bed.first_x509().await.is_ok());
 }
+
+#[tokio::test]
+async fn a_broker_loses_an_identity_that_leads_to_a_role_even_across_a_restart() {
+    use mintmark_proto::mintmark::agent::v1::{PrivilegedIds, Update};
+
+    let mut bed = broker::bed().await;
+    let agent = bed.start().await;
+    let workload = workload(&bed, "one").await;
+    wait_state(&agent, |state| state.entries.len() == 2).await;
+    let reference = process(workload.id());
+    let mut first = client(&bed).await;
+    let mut svids = x509(&mut first, reference.clone()).await.unwrap();
+    assert_eq!(ids(&next(&mut svids).await.unwrap()), ["/apps/one"]);
+    let spiffe_ids = vec![format!("{OWN}/apps/one")];
+    bed.world.push(Update {
+        privileged_ids: Some(PrivilegedIds { spiffe_ids }),
+        ..Update::default()
+    });
+    let ended = next(&mut svids).await.unwrap_err();
+    assert_eq!(reason(&ended).unwrap(), "WORKLOAD_NOT_ENTITLED");
+
+    drop((first, svids));
+    agent.stop().await;
+    bed.stop_server().await;
+    let _agent = bed.start().await;
+    for status in refusals(&mut client(&bed).await, reference).await {
+        assert_eq!(reason(&status).unwrap(), "WORKLOAD_NOT_ENTITLED");
+    }
+}

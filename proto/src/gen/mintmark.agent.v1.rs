@@ -112,6 +112,10 @@ pub mod agent_message {
         /// the same number.
         #[prost(string, tag = "4")]
         pub log_vkey: ::prost::alloc::string::String,
+        /// `history_fingerprint` of the update that brought the agent to `resume_from`. If it is 0 or differs from the
+        /// server's, the first update is complete. Servers of release 0.3 ignore it.
+        #[prost(fixed64, tag = "8")]
+        pub history_fingerprint: u64,
         /// what the machine is called, for operators alone
         #[prost(string, tag = "7")]
         pub host: ::prost::alloc::string::String,
@@ -201,6 +205,18 @@ pub struct Update {
     /// this server fills `shared_entry_ids`; those of release 0.3 do not
     #[prost(bool, tag = "15")]
     pub marks_shared_entries: bool,
+    /// set when changed, and in a stream's first update; never by servers of release 0.3
+    #[prost(message, optional, tag = "16")]
+    pub privileged_ids: ::core::option::Option<PrivilegedIds>,
+    /// identifies the history up to `position`; 0 from servers of release 0.3
+    #[prost(fixed64, tag = "17")]
+    pub history_fingerprint: u64,
+}
+/// The complete list of the agent's SPIFFE IDs whose SVIDs lead to privileges. Brokers do not get them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrivilegedIds {
+    #[prost(string, repeated, tag = "1")]
+    pub spiffe_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What the agent's node is called beside the agent's own ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
