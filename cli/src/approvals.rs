@@ -49,6 +49,9 @@ pub async fn send_with_approval_status<Q: Clone, A>(
     loop {
         let mut request = Request::new(message.clone());
         context.args.approval.add_to(&mut request);
+        if let Some(import) = &context.args.import {
+            import.add_to(request.metadata_mut());
+        }
         if let Some(key) = approved.as_ref().and_then(|key| key.parse().ok()) {
             request.metadata_mut().insert(IDEMPOTENCY_HEADER, key);
         }

@@ -1,5 +1,5 @@
-//! How a command finds the daemons: by flag, by variable, by the directory of a development cluster, or where an
-//! installed one listens. Servers can be on other machines (`remote`).
+//! Locates the daemons: by flag, environment variable, development cluster directory, or the default sockets of an
+//! installation. `remote` handles servers on other machines.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -23,23 +23,26 @@ use crate::installation::{
 use crate::output::print_note;
 use crate::remote::RemoteCluster;
 
-/// Where an installed server has its private socket, and where it is when the configuration does not say.
+/// The admin socket of an installed server, and its default location if the configuration sets none.
 const SERVER_SOCKETS: [&str; 2] = [
     DEFAULT_SERVER_SOCKET,
     "/var/lib/mintmark/data/private/admin.sock",
 ];
-/// Where `mintmark dev` says in its directory how it is reached.
+/// The file in which `mintmark dev` records its endpoints.
 const ENDPOINTS: &str = "endpoints.json";
-/// After this, a command says that it waits.
+/// Delay before a command prints a waiting notice.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Deadline of one request of the command line.
+/// Deadline of one CLI request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest answer: as much as a request may have, and what the server says besides.
+/// Maximum response size: a maximum-size request plus the server's additions.
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Flags and variables that say where the daemons are.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConnectArgs {
+    /// Set by `mintmark import`, whose changes the servers apply with limited rights.
+    #[arg(skip)]
+    pub import: Option<ca_server::request::import::Import>,
     /// Directory that `mintmark dev --dir DIR` or `mintmark init --dir DIR` made.
     #[arg(
         long = "mintmark-dir",
@@ -120,7 +123,7 @@ pub struct ConnectArgs {
 }
 
 impl ConnectArgs {
-    /// What the directory of a development cluster says, if one was named.
+    /// Reads the endpoints of the development cluster, if a directory was given.
     pub fn read_dev_endpoints(&self, host: &Host) -> Result<Option<Endpoints>, Failure> {
         let Some(directory) = given(self.directory.as_ref()) else {
             return Ok(None);
@@ -133,19 +136,19 @@ impl ConnectArgs {
             .map_err(|e| failed(&e))
     }
 
-    /// What `mintmark init` made in the directory, if one was named.
+    /// Returns the installation that `mintmark init` created in the given directory, if any.
     pub fn installation(&self, host: &Host) -> Option<Installation> {
         Installation::find(given(self.directory.as_ref())?, &*host.disk)
     }
 
-    /// Whether a cluster of this machine was named, so that no other is meant.
+    /// Returns true if a local cluster was selected explicitly.
     pub fn targets_local_cluster(&self) -> bool {
         let named = [&self.directory, &self.server_socket];
         named.iter().any(|path| given(path.as_ref()).is_some())
     }
 
-    /// A channel to a server: on another machine with an X.509-SVID, or here at its private socket. Of several servers,
-    /// the first that answers.
+    /// Connects to a remote server with an X.509-SVID, or to a local one through its admin socket. Among several
+    /// servers, the first that responds is used.
     pub async fn connect_server(&self, host: &Host) -> Result<Channel, Failure> {
         if let Some(remote) = RemoteCluster::from_args_or_context(self, host)? {
             return Box::pin(remote.connect(self, host)).await;
@@ -165,8 +168,8 @@ impl ConnectArgs {
             .await
     }
 
-    /// Refuses a SPIFFE ID in `--identity` where no identity is shown: somebody wants to find what belongs to it, and would
-    /// take all that there is for the answer.
+    /// Rejects a SPIFFE ID in `--identity` for a local server. The user probably meant it as a filter, and would
+    /// mistake the unfiltered output for the result.
     fn check_no_id_for_this_machine(&self) -> Result<(), Failure> {
         let id = self.identity.as_ref().and_then(|given| given.to_str());
         match id.filter(|id| self.is_identity_from_flag && id.starts_with("spiffe://")) {
@@ -180,7 +183,7 @@ impl ConnectArgs {
         }
     }
 
-    /// A channel to the agent's private socket.
+    /// Connects to the agent's admin socket.
     pub async fn connect_agent(&self, host: &Host) -> Result<Channel, Failure> {
         let socket = if let Some(socket) = given(self.agent_socket.as_ref()) {
             socket.clone()
@@ -209,10 +212,10 @@ impl ConnectArgs {
         })
     }
 
-    /// With the variables of two development clusters, some commands would go to one and some to the other.
+    /// Warns if the environment mixes two development clusters, which would split commands between them.
     fn warn_of_other_cluster(&self, address: &str, host: &Host) {
         let socket = Path::new(address.trim_start_matches("unix://"));
-        // Where `mintmark dev` has it.
+        // The layout that `mintmark dev` uses.
         let other = socket.parent().and_then(Path::parent);
         let own = given(self.directory.as_ref()).and_then(|own| std::path::absolute(own).ok());
         if let (Some(other), Some(own)) = (other, own)
@@ -296,7 +299,7 @@ async fn first_responsive(mut channels: Vec<Channel>) -> Option<Channel> {
     }
 }
 
-/// What helps if no daemon can be reached at its socket.
+/// Returns the advice for an unreachable daemon socket.
 fn unreachable_advice(flag: &str, error: Option<ErrorKind>) -> String {
     let usual =
         format!("check that it runs and that you may open its socket, or name another with {flag}");
@@ -311,7 +314,7 @@ fn unreachable_advice(flag: &str, error: Option<ErrorKind>) -> String {
     }
 }
 
-/// A directory that does not say how its cluster is reached.
+/// Returns the error for a directory without a usable endpoints file.
 fn not_described(
     directory: &Path,
     path: &Path,
@@ -338,7 +341,7 @@ fn not_described(
     failure.with_next_step("if `mintmark dev` runs, paste the `export` line that it printed into this terminal; if not, start it")
 }
 
-/// What a variable ends with that a shell read from a file of Windows.
+/// Returns a hint if a path ends in a carriage return, as when a shell reads it from a file with Windows line endings.
 fn stray_line_end(path: &Path) -> Option<&'static str> {
     let ends = path.as_os_str().as_encoded_bytes().ends_with(b"\r");
     ends.then_some(
@@ -346,7 +349,7 @@ fn stray_line_end(path: &Path) -> Option<&'static str> {
     )
 }
 
-/// An address; one without a port gets this one.
+/// Parses an address flag, using `default_port` if it has none.
 pub fn parse_address_flag(flag: &str, text: &str, default_port: u16) -> Result<Address, Failure> {
     let text = text.trim();
     let with_port =
@@ -354,7 +357,7 @@ pub fn parse_address_flag(flag: &str, text: &str, default_port: u16) -> Result<A
     with_port.map_err(|e| invalid_flag_error(flag, text, &e))
 }
 
-/// A flag whose value cannot be used.
+/// Returns the error for an invalid flag value.
 pub fn invalid_flag_error(flag: &str, value: &str, error: &dyn std::error::Error) -> Failure {
     Failure::new(
         "MM-3516",
@@ -364,24 +367,24 @@ pub fn invalid_flag_error(flag: &str, value: &str, error: &dyn std::error::Error
     .with_cause(error)
 }
 
-/// An empty variable is one that is not set.
+/// Treats an empty variable as unset.
 fn given(path: Option<&PathBuf>) -> Option<&PathBuf> {
     path.filter(|path| !path.as_os_str().is_empty())
 }
 
-/// Paths may be empty, which [`given`] takes care of.
+/// A path parser that accepts empty values, which [`given`] filters out.
 fn any_path() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     clap::builder::OsStringValueParser::new().map(PathBuf::from)
 }
 
-/// A channel to a daemon's private socket.
+/// Creates a channel to a daemon's admin socket.
 pub fn socket_channel(host: &Host, socket: &Path) -> Channel {
     let target = DialTarget::Unix(socket.to_owned());
     create_channel(host.network.clone(), target, channel_options())
 }
 
-/// A channel waits longer than a command does: only [`send_request`] ends a call that is not answered, so that it always ends
-/// in the same way.
+/// Returns channel timeouts longer than the request deadline, so that [`send_request`] is what times out and the error
+/// is always the same.
 pub fn channel_options() -> ChannelOptions {
     ChannelOptions {
         response_timeout: REQUEST_TIMEOUT.saturating_mul(2),
@@ -390,7 +393,7 @@ pub fn channel_options() -> ChannelOptions {
     }
 }
 
-/// Waits for an answer, and says so if that takes long.
+/// Awaits `call`, and prints a notice if it is slow.
 pub async fn with_waiting_notice<T>(call: impl Future<Output = T>) -> T {
     let mut call = std::pin::pin!(call);
     if let Ok(answer) = tokio::time::timeout(SILENCE_MAX, call.as_mut()).await {
@@ -403,7 +406,7 @@ pub async fn with_waiting_notice<T>(call: impl Future<Output = T>) -> T {
     call.await
 }
 
-/// Runs one request with the deadline of the command line.
+/// Runs one request with the CLI's deadline.
 pub async fn send_request<T>(
     operation: &str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -27,6 +27,9 @@ pub enum DialTarget {
     },
     /// A Unix socket.
     Unix(PathBuf),
+    /// A Unix socket that a process of this user must listen on. Every connection is checked, because the socket can be
+    /// replaced between two of them.
+    UnixOfUser(PathBuf, u32),
 }
 
 impl DialTarget {
@@ -51,7 +54,7 @@ impl fmt::Display for DialTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp { address, .. } => write!(f, "{address}"),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+            Self::Unix(path) | Self::UnixOfUser(path, _) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -70,6 +73,14 @@ pub(crate) async fn dial(
         match target {
             DialTarget::Tcp { address, .. } => network.connect(address).await,
             DialTarget::Unix(path) => network.connect_unix(path).await,
+            DialTarget::UnixOfUser(path, expected) => {
+                let (stream, uid) = network.connect_unix_with_peer_uid(path).await?;
+                if uid != *expected {
+                    let message = format!("{target} is served by uid {uid}, not {expected}");
+                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+                }
+                Ok(stream)
+            }
         }
     };
     let stream = match tokio::time::timeout(timeout, connecting).await {

@@ -1,9 +1,7 @@
-//! The network seam: addresses, byte streams, listeners.
+//! The network abstraction: addresses, byte streams and listeners.
 //!
-//! Responsible for the words in which the rest of the system speaks of connections. Always
-//! holds: every connection of every daemon is opened or accepted through a [`Network`], so that
-//! a simulator can replace it whole. Not here: TLS ([`crate::tls`]) and HTTP ([`crate::grpc`],
-//! [`crate::http`]), which run on top of a [`BoxStream`].
+//! Every daemon opens and accepts all connections through a [`Network`], so that a simulator can replace it.
+//! [`crate::tls`], [`crate::grpc`] and [`crate::http`] run on top of a [`BoxStream`].
 
 use std::fmt;
 use std::io;
@@ -34,12 +32,12 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for T {}
 /// An owned [`Stream`] of any kind.
 pub type BoxStream = Box<dyn Stream>;
 
-/// Who is at the other end of an accepted connection.
+/// The peer of an accepted connection.
 #[derive(Clone, Debug)]
 pub enum ConnectionPeer {
     /// A network peer; the address proves nothing about identity.
     Tcp(SocketAddr),
-    /// A local process, as the kernel knows it.
+    /// A local process, as identified by the kernel.
     Unix(unix::UnixPeer),
 }
 
@@ -63,8 +61,8 @@ impl fmt::Display for ConnectionPeer {
     }
 }
 
-/// The address that limits count a host by: an IPv6 host has a whole /64 for itself, and an IPv4 address may
-/// also come dressed as one of IPv6.
+/// Returns the address under which a host is rate-limited: its /64 for IPv6, and the IPv4 address for an IPv4-mapped
+/// one.
 #[must_use]
 pub fn rate_limit_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -91,11 +89,11 @@ pub trait Network: Send + Sync + fmt::Debug {
         Executor::default()
     }
 
-    /// Like [`Self::connect`], but never to this machine or into a private network, whatever a name resolves to: for addresses that
-    /// others choose. Simulated machines have names, which are public.
+    /// Like [`Self::connect`], but rejects loopback and private addresses, whatever a name resolves to. Use it for
+    /// addresses from untrusted input. Simulated host names count as public.
     ///
     /// # Errors
-    /// As [`Self::connect`], and `PermissionDenied` with [`NotPublicError`].
+    /// Fails like [`Self::connect`], or with `PermissionDenied` wrapping [`NotPublicError`].
     async fn connect_public(&self, address: &Address) -> io::Result<BoxStream> {
         let literal = address.host().parse::<IpAddr>();
         if address.is_loopback() || literal.is_ok_and(|ip| !is_public_address(ip)) {
@@ -104,10 +102,11 @@ pub trait Network: Send + Sync + fmt::Debug {
         self.connect(address).await
     }
 
-    /// The same as [`Self::connect`], with a way to find out whether all that was sent has arrived. Simulated networks need none.
+    /// Like [`Self::connect`], but also returns a tracker for whether all sent data has arrived. Simulated networks do
+    /// not need one.
     ///
     /// # Errors
-    /// As [`Self::connect`].
+    /// See [`Self::connect`].
     async fn connect_with_delivery_tracker(
         &self,
         address: &Address,
@@ -121,10 +120,11 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// `AddrInUse`, `AddrNotAvailable`, `PermissionDenied`, with the address in the message.
     async fn listen(&self, address: &Address) -> io::Result<Box<dyn Listener>>;
 
-    /// The address of this machine that others see when it connects to `address`. Nothing is sent.
+    /// Returns the local address that would be used to connect to `address`. Nothing is sent.
     ///
     /// # Errors
-    /// When the address cannot be reached, or the name is unknown. Simulated machines are reached by name.
+    /// Fails if there is no route or the name is unknown. Unsupported on simulated networks, which address hosts by
+    /// name.
     async fn local_address_towards(&self, address: &Address) -> io::Result<IpAddr> {
         let _ = address;
         Err(io::ErrorKind::Unsupported.into())
@@ -133,26 +133,35 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// Connects to a Unix socket.
     ///
     /// # Errors
-    /// `NotFound`, `ConnectionRefused` (nobody listens), `PermissionDenied`.
+    /// `NotFound`, `ConnectionRefused` (no listener), or `PermissionDenied`.
     async fn connect_unix(&self, path: &Path) -> io::Result<BoxStream>;
+
+    /// Connects to a Unix socket, and also returns the user ID that the kernel reports for the listening process.
+    ///
+    /// # Errors
+    /// As [`Self::connect_unix`], or `Unsupported` if this network has no peer credentials.
+    async fn connect_unix_with_peer_uid(&self, path: &Path) -> io::Result<(BoxStream, u32)> {
+        let _ = path;
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Listens on a Unix socket. A stale socket (nobody answers on it) is replaced; anything
     /// else at the path is refused and left alone. The socket is removed when the listener is
     /// dropped, if it is still ours.
     ///
     /// # Errors
-    /// See [`unix::BindError`], which is the source of the error returned.
+    /// The error's source is a [`unix::BindError`].
     async fn listen_unix(
         &self,
         path: &Path,
         mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>>;
 
-    /// The same in a folder that is a volume of its clients, who reach it by another path: this one may be longer than a
-    /// socket address. The folder must exist.
+    /// Like [`Self::listen_unix`], in an existing directory that clients mount as a volume under another path. `path`
+    /// may therefore exceed the length limit of a socket address.
     ///
     /// # Errors
-    /// As [`Self::listen_unix`].
+    /// See [`Self::listen_unix`].
     async fn listen_unix_in_existing_directory(
         &self,
         path: &Path,
@@ -165,27 +174,27 @@ pub trait Network: Send + Sync + fmt::Debug {
 /// Accepts connections one by one. Dropping it stops listening.
 #[async_trait]
 pub trait Listener: Send {
-    /// The next connection. Cancel safe: a cancelled call loses no connection.
+    /// Accepts the next connection. Cancel safe.
     ///
     /// # Errors
-    /// A passing condition such as too many open files: the caller waits and tries again.
+    /// Errors are transient, such as too many open files. The caller should back off and retry.
     async fn accept(&mut self) -> io::Result<(BoxStream, ConnectionPeer)>;
 
     /// The address that peers may connect to (`127.0.0.1:4431`, or the socket's path).
     fn local_address(&self) -> String;
 
-    /// Says whether peers find it, where that can change: a socket is a file, which somebody may remove.
+    /// Watches whether the socket file exists, since it can be deleted. `None` if that does not apply.
     fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
         None
     }
 }
 
-/// Access rights of a Unix socket and of the folder it is in.
+/// File modes of a Unix socket and its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketPermissions {
     /// Mode of the socket itself; connecting needs write permission on it.
     pub socket: u32,
-    /// Mode of the folder it is in, if that does not exist yet. Existing folders are left as they are.
+    /// Mode of its directory, if that has to be created. An existing directory is left unchanged.
     pub directory: u32,
 }
 
@@ -202,8 +211,7 @@ impl SocketPermissions {
     };
 }
 
-/// A TCP address as text, `host:port`, where host is a name, an IPv4 address, or an IPv6
-/// address in brackets. Always parsed: a value of this type has a host and a port.
+/// A validated TCP address, `host:port`, where the host is a name, an IPv4 address, or an IPv6 address in brackets.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     host: String,
@@ -214,10 +222,10 @@ pub struct Address {
 const HOST_LEN_MAX: usize = 253;
 
 impl Address {
-    /// Reads `host:port`.
+    /// Parses `host:port`.
     ///
     /// # Errors
-    /// When host or port is missing or malformed; the message says which.
+    /// Fails if the host or the port is missing or malformed.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::PortMissing)?;
         let port = parse_port(port)?;
@@ -234,10 +242,10 @@ impl Address {
         Self::new(host, port)
     }
 
-    /// From a host (name or IP address, without brackets) and a port.
+    /// Creates an address from a host (name or IP address, without brackets) and a port.
     ///
     /// # Errors
-    /// [`AddressError::InvalidHost`] for a host that is neither an IP address nor a host name.
+    /// Returns [`AddressError::InvalidHost`] if the host is neither an IP address nor a host name.
     pub fn new(host: &str, port: u16) -> Result<Self, AddressError> {
         let is_address = host.parse::<IpAddr>().is_ok();
         let is_name = !host.is_empty()
@@ -268,7 +276,7 @@ impl Address {
         self.port
     }
 
-    /// True when only this machine can reach it: a loopback address or `localhost`.
+    /// Returns true for a loopback address or `localhost`.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
@@ -330,7 +338,7 @@ impl<'de> serde::Deserialize<'de> for Address {
     }
 }
 
-/// Why a text is not an [`Address`].
+/// A failure to parse an [`Address`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// No `:port` at the end.

@@ -92,7 +92,7 @@ impl wire::bundle_server::Bundle for BundleService {
     ) -> Result<Response<types::Bundle>, Status> {
         let (_, permit) = self.0.authorize(&request, Action::AppendBundle).await?;
         let request = request.get_ref();
-        foreign_authorities::append(&self.0, permit.actor(), request).await?;
+        foreign_authorities::append(&self.0, &permit, request).await?;
         let bundle = self.0.consensus.read(|state| state.trust_bundle());
         let bundle = bundle.ok_or(ApiError::NotReady("no cluster yet"))?;
         Ok(Response::new(bundle_to_spire(

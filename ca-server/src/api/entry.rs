@@ -16,8 +16,9 @@ use mintmark_identity::entry::{DNS_NAMES_MAX, EntryId, RegistrationEntry};
 use mintmark_proto::convert::entry::{
     apply_entry_update, entry_from_create_request, entry_to_spire, parse_requested_id,
 };
+use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::{
-    CreateEntries, DeleteEntries, UpdateEntries, command, update_entries,
+    CreateEntries, DeleteEntries, Refusal, UpdateEntries, command, update_entries,
 };
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::types;
@@ -286,7 +287,26 @@ impl EntryService {
         check_dns_names(&entry)?;
         self.validate(&entry)?;
         self.conceal(&mut entry);
+        self.check_import(permit, &entry)?;
         Ok(entry)
+    }
+
+    /// Applies the limits of an import, which `apply()` does not know in older cluster formats.
+    fn check_import(&self, permit: &Permit, entry: &RegistrationEntry) -> Result<(), ApiError> {
+        let Some(import) = permit.import() else {
+            return Ok(());
+        };
+        let checked = self.0.consensus.read(|state| {
+            // Scoped roles have these limits anyway, and must not learn about identities outside their scope.
+            if !permit.view(state).is_unrestricted() {
+                return Ok(());
+            }
+            state.check_limited_entry(Source::Import, import.allow_roles, entry, None)
+        });
+        checked.map_err(|detail| ApiError::Refused {
+            kind: Refusal::OutOfRole,
+            detail,
+        })
     }
 
     /// Only callers with unrestricted scope may choose an ID. Others could probe which IDs exist outside their scope.

@@ -12,11 +12,13 @@ use mintmark_identity::permitted_scopes::{PermittedScopes, ScopedRoles};
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
+use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::{Actor, actor::Kind};
 use mintmark_runtime::network::rate_limit_address;
 use thiserror::Error;
 
 use super::{Action, CallerRole, ScopedState};
+use crate::request::import::Import;
 use crate::state::State;
 
 /// The reason why an agent's SVID is rejected even though it verifies.
@@ -284,6 +286,7 @@ pub struct Permit {
     actor: Actor,
     agent: Option<AgentCaller>,
     permit_basis: PermitBasis,
+    import: Option<Import>,
 }
 
 /// The basis on which a permit was granted.
@@ -324,6 +327,7 @@ impl Permit {
             actor: caller.actor(role),
             agent,
             permit_basis: PermitBasis::Standing,
+            import: None,
         }
     }
 
@@ -334,7 +338,23 @@ impl Permit {
             actor: Actor::operator(holder.id.to_string(), holder.key_sha256.as_ref()),
             agent: None,
             permit_basis: PermitBasis::Roles(holder),
+            import: None,
         }
+    }
+
+    /// Limits the actor to what an import may do.
+    pub fn for_import(self, import: Import, state: &State) -> Self {
+        Self {
+            actor: state.limited_actor(self.actor, Source::Import, import.allow_roles),
+            import: Some(import),
+            ..self
+        }
+    }
+
+    /// Returns the import that the request is part of, if any.
+    #[must_use]
+    pub fn import(&self) -> Option<&Import> {
+        self.import.as_ref()
     }
 
     /// Replaces the actor with one that carries an authorization.

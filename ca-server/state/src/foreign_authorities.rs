@@ -1,11 +1,16 @@
 //! Foreign authorities in this trust domain's bundle, such as those of a SPIRE server that this cluster replaces.
 //!
 //! Workloads trust them, but the cluster itself does not. A revoked one cannot be added again, even from a bundle that
-//! still contains it, and none outlives its certificate or key. The bundles of other trust domains are in `federation`.
+//! still contains it, and none outlives its certificate or key. An authority of another trust domain is refused: it could
+//! issue any identity in this one. Their bundles are in `federation`.
 
 mod commands;
 
+use std::collections::BTreeMap;
+
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::svid::x509::Certificate;
+use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 
@@ -13,12 +18,27 @@ use super::State;
 use super::apply_context::ApplyContext;
 use super::authorities::{Authorities, check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of foreign authorities, including revoked ones. A SPIRE server has two or three, and a large
 /// installation about a hundred.
 pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
+/// Maximum length of an authority's `imported_from`.
+pub const IMPORT_SOURCE_MAX: usize = 256;
+
+/// Returns the SPIFFE ID by which a CA certificate names a trust domain other than `own`. An upstream root usually names
+/// none.
+#[must_use]
+pub fn other_trust_domain_of(certificate: &[u8], own: &TrustDomain) -> Option<String> {
+    let names = Certificate::parse(certificate).ok()?.content.names;
+    let is_other = |uri: &&str| {
+        let uri = uri.to_ascii_lowercase();
+        let rest = uri.strip_prefix("spiffe://");
+        rest.is_some_and(|rest| rest.split('/').next() != Some(own.as_str()))
+    };
+    names.uris.into_iter().find(is_other).map(str::to_owned)
+}
 
 impl Authorities {
     /// Iterates over the foreign authorities, including revoked ones.
@@ -88,6 +108,35 @@ impl State {
         new
     }
 
+    /// Checks that no candidate names another trust domain, or has a key from a federated bundle.
+    ///
+    /// # Errors
+    /// The reason for the refusal, as text for the user.
+    pub fn check_authorities_are_local(&self, candidates: &[Authority]) -> Result<(), String> {
+        let mut partners_by_key = BTreeMap::new();
+        let domains = self.federated_domains();
+        for bundle in domains.filter_map(|domain| domain.stored_bundle()) {
+            let certificates = bundle.x509.iter();
+            let parsed = certificates.filter_map(|one| Certificate::parse(&one.certificate).ok());
+            let keys = parsed.map(|certificate| certificate.parts.tbs.spki);
+            let keys = keys.chain(bundle.jwt.iter().map(|key| key.public_key_spki()));
+            partners_by_key.extend(keys.map(|key| (key, &bundle.trust_domain)));
+        }
+        for authority in candidates {
+            let own = self.trust_domain();
+            let named = own.and_then(|own| other_trust_domain_of(&authority.certificate, own));
+            let partner = partners_by_key.get(authority.public_key_spki.as_slice());
+            if let Some(other) = named.or_else(|| partner.map(ToString::to_string)) {
+                return Err(format!(
+                    "authority {} belongs to another trust domain, {other}: use `mintmark federation accept` to trust a \
+                     partner",
+                    authority.id
+                ));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn append_authorities(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -105,6 +154,17 @@ impl State {
             check_new_authority(authority)?;
             check_bundle_authority(authority)?;
         }
+        let is_guarded = self.format_version() >= FORMAT_GUARDS;
+        if is_guarded {
+            self.check_authorities_are_local(&new)
+                .map_err(CommandRefusal::invalid)?;
+            if new
+                .iter()
+                .any(|one| one.imported_from.len() > IMPORT_SOURCE_MAX)
+            {
+                return Err(CommandRefusal::invalid("imported_from is too long"));
+            }
+        }
         let ids: Vec<String> = new.iter().map(|one| one.id.clone()).collect();
         for authority in new {
             self.authorities.put_foreign(Authority {
@@ -117,6 +177,10 @@ impl State {
                 public_key_spki: authority.public_key_spki,
                 published_at_ms: context.now.unix_millis(),
                 foreign: true,
+                imported_from: match is_guarded {
+                    true => authority.imported_from,
+                    false => String::new(),
+                },
                 ..Authority::default()
             });
         }

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use chaos_tests::real_processes::cluster::current_uid;
 use chaos_tests::real_processes::dev::DevCluster;
 use mintmark_workload_api::Peers;
 use serde_json::Value;
@@ -145,4 +146,101 @@ fn federations_are_taken_with_their_bundles() {
     assert!(taken.status.success(), "{taken:?}");
     assert_eq!(taken.stdout, partner.run(&["bundle", "show"]).stdout);
     assert_eq!(count(&new.json(&import), "federations"), 0);
+}
+
+fn authority_count(cluster: &DevCluster) -> usize {
+    let pem = String::from_utf8(cluster.run(&["bundle", "show"]).stdout).unwrap();
+    pem.matches("BEGIN CERTIFICATE").count()
+}
+
+fn import_from(source: &DevCluster, cluster: &DevCluster, more: &[&str]) -> Value {
+    let socket = source.endpoints().servers[0].admin_socket.clone();
+    let command = ["import", "spire", "--spire-socket", text_of(&socket)];
+    cluster.json(&[&command, more].concat())
+}
+
+#[test]
+fn a_revocation_is_followed_only_from_its_source_and_nothing_foreign_is_sent_back() {
+    let [old, new, third] = [(); 3].map(|()| DevCluster::start(&DOMAIN));
+    let only = ["--only", "authorities"];
+    let both_ways = ["--only", "authorities", "--both-ways"];
+    let of_third = import_from(&third, &old, &only)["authorities"].clone();
+    import_from(&old, &new, &both_ways);
+    assert_eq!(authority_count(&new), 3);
+
+    // The third server never had the old one's authorities.
+    let other = import_from(&third, &new, &both_ways);
+    assert_eq!(count(&other, "revoked_authorities"), 0, "{other}");
+    assert!(
+        other["different"].to_string().contains("authority revoke"),
+        "{other}"
+    );
+    assert_eq!(authority_count(&third), 2, "only own authorities are sent");
+
+    for id in of_third.as_array().unwrap() {
+        old.json(&["authority", "revoke", id.as_str().unwrap()]);
+    }
+    let revoked = of_third.as_array().unwrap().len();
+    let planned = import_from(&old, &new, &["--dry-run"]);
+    assert_eq!(count(&planned, "revoked_authorities"), revoked, "{planned}");
+    assert_eq!(authority_count(&new), 3);
+    let done = import_from(&old, &new, &both_ways);
+    assert_eq!(count(&done, "revoked_authorities"), revoked, "{done}");
+    assert_eq!(count(&done, "given_authorities"), 0, "{done}");
+    assert_eq!(authority_count(&new), 2);
+}
+
+#[test]
+fn an_unexpected_user_a_partners_bundle_and_privileged_entries_are_refused() {
+    let (old, new) = (DevCluster::start(&DOMAIN), DevCluster::start(&DOMAIN));
+    let refused = |arguments: &[&str]| {
+        let output = new.run(&[&["import", "spire"], arguments].concat());
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let socket = old.endpoints().servers[0].admin_socket.clone();
+    let other_uid = (current_uid() + 1).to_string();
+    let said = refused(&[
+        "--spire-socket",
+        text_of(&socket),
+        "--spire-uid",
+        &other_uid,
+    ]);
+    assert!(said.contains("MM-3792"), "{said}");
+
+    let partner = DevCluster::start(&["--trust-domain", "partner.test"]);
+    let file = partner.directory().join("partner.json");
+    let document = partner.run(&["bundle", "show", "--format", "spiffe"]);
+    std::fs::write(&file, document.stdout).unwrap();
+    let said = refused(&[text_of(&file)]);
+    assert!(
+        said.contains("MM-3791") && said.contains("partner.test"),
+        "{said}"
+    );
+    assert_eq!(authority_count(&new), 1);
+
+    old.register("root", &["--admin"]);
+    let own_uid = current_uid().to_string();
+    let limited = import_from(&old, &new, &["--spire-uid", &own_uid]);
+    assert_eq!(count(&limited, "entries"), 0, "{limited}");
+    assert!(
+        limited["left_out"].to_string().contains("--allow-roles"),
+        "{limited}"
+    );
+    assert_eq!(
+        count(&import_from(&old, &new, &["--allow-roles"]), "entries"),
+        1
+    );
+
+    // Not marked itself, but it would get the identity of the admin entry.
+    let parent = "spiffe://example.test/node/other";
+    let id = [
+        "--spiffe-id",
+        "spiffe://example.test/root",
+        "--selector",
+        "unix:uid:7",
+    ];
+    old.json(&[&["entry", "create", "--parent-id", parent][..], &id].concat());
+    let said = refused(&["--spire-socket", text_of(&socket)]);
+    assert!(said.contains("--allow-roles"), "{said}");
 }

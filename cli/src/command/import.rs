@@ -1,8 +1,10 @@
 //! `mintmark import`: imports registrations from another system.
 //!
-//! Existing records are never modified, so the command is idempotent. Every skipped record is reported with a reason.
-//! `source` reads from SPIRE, and `skip_reasons` decides what can be imported.
+//! Existing entries and federations are never modified, so the command is idempotent. Every skipped record is reported
+//! with a reason. `source` reads from SPIRE, `skip_reasons` decides which entries can be imported, and `authorities`
+//! maintains mutual trust.
 
+mod authorities;
 mod report;
 mod skip_reasons;
 mod source;
@@ -11,17 +13,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use ca_server::api::entry::origin::EntryOrigin;
+use ca_server::request::import::Import;
 use clap::{Args, Subcommand, ValueEnum};
-use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::convert::bundle::bundle_to_spire;
-use mintmark_proto::spire::bundle as bundles;
-use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
-use mintmark_proto::spire::types;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -33,8 +31,7 @@ use super::entry::changes::{DesiredEntry, EntryChanges};
 use super::entry::document::EntryDocument;
 use super::entry::{advice, requests};
 use super::federation::{accept, list_domains};
-use crate::approvals::send_with_approval;
-use crate::connect::{RESPONSE_BYTES_MAX, socket_channel};
+use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -47,8 +44,8 @@ const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
 pub enum ImportCommand {
     /// Import entries, authorities and federations from a SPIRE server in the same trust domain.
     #[command(after_help = "\
-The command only adds what is missing here. It says what differs, and what it cannot take. Nothing changes on the SPIRE
-server, except with --both-ways.
+The command adds what is missing here, and revokes imported authorities that the same SPIRE server has revoked. It reports
+differences and skipped records. Nothing changes on the SPIRE server, except with --both-ways.
 
 Examples, on the machine of the SPIRE server:
   mintmark import spire --dry-run
@@ -83,6 +80,12 @@ pub struct SpireArgs {
     /// Admin socket of the SPIRE server.
     #[arg(long, value_name = "PATH", default_value = SPIRE_SOCKET, conflicts_with = "files")]
     spire_socket: PathBuf,
+    /// User ID that the SPIRE server runs as (default: root or the current user).
+    #[arg(long, value_name = "UID", conflicts_with = "files")]
+    spire_uid: Option<u32>,
+    /// Also import admin entries, and entries that lead to a role or a secret in this cluster.
+    #[arg(long)]
+    allow_roles: bool,
     /// Import only this kind of record. Can be repeated.
     #[arg(long, value_enum, value_name = "KIND")]
     only: Vec<RecordKind>,
@@ -98,14 +101,31 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
     let ImportCommand::Spire(args) = command;
     let channel = context.args.connect_server(&context.host).await?;
     let own = fetch_bundle(channel.clone()).await?;
-    let records = match args.files.is_empty() {
-        true => source::fetch_from_spire_server(&args.spire_socket, context).await?,
-        false => source::read_files(&args.files, &own.trust_domain, context)?,
+    let (records, spire, source) = if args.files.is_empty() {
+        let spire = source::connect(&args.spire_socket, args.spire_uid, context).await?;
+        let records = source::fetch_from_spire_server(spire.clone()).await?;
+        let name = source::server_name(&args.spire_socket, context);
+        (records, Some(spire), name)
+    } else {
+        let records = source::read_files(&args.files, &own.trust_domain, context)?;
+        (records, None, String::new())
     };
     records.check_trust_domain(&own.trust_domain)?;
+    let theirs = records.bundle_of(&own.trust_domain);
+    if let Some(theirs) = theirs {
+        authorities::check_trust_domain(theirs, &own.trust_domain)?;
+    }
+    let mut limited = context.clone();
+    limited.args.import = Some(Import {
+        source: source.clone(),
+        allow_roles: args.allow_roles,
+    });
     let importer = Importer {
         channel,
         context,
+        limited,
+        source,
+        allow_roles: args.allow_roles,
         dry_run: args.dry_run,
     };
     let takes = |kind| args.only.is_empty() || args.only.contains(&kind);
@@ -113,21 +133,22 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
         dry_run: args.dry_run,
         ..ImportReport::default()
     };
-    if takes(RecordKind::Authorities) {
-        importer.authorities(&own, &records, &mut report).await?;
-        if args.both_ways {
-            let spire = socket_channel(&context.host, &args.spire_socket);
-            importer
-                .give_authorities(&own, &records, spire, &mut report)
-                .await?;
-        }
+    let mut failure = None;
+    if let Some(theirs) = theirs.filter(|_| takes(RecordKind::Authorities)) {
+        let spire = spire.filter(|_| args.both_ways);
+        let done = importer.authorities(&own, theirs, spire, &mut report);
+        failure = Box::pin(done).await.err();
     }
+    // Nothing more is taken from a source whose authorities were refused.
+    let takes = {
+        let may_continue = failure.is_none();
+        move |kind| may_continue && takes(kind)
+    };
     if takes(RecordKind::Federations) {
         importer
             .federations(&own.trust_domain, &records, &mut report)
             .await?;
     }
-    let mut failure = None;
     if takes(RecordKind::Entries) {
         let domain = &own.trust_domain;
         importer
@@ -142,70 +163,15 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
 struct Importer<'a> {
     channel: Channel,
     context: &'a Context,
+    /// The context for requests that carry SPIRE's data.
+    limited: Context,
+    /// Names the SPIRE server; empty for files.
+    source: String,
+    allow_roles: bool,
     dry_run: bool,
 }
 
 impl Importer<'_> {
-    /// Imports SPIRE's authorities, so that local workloads trust SVIDs issued by SPIRE.
-    async fn authorities(
-        &self,
-        own: &Bundle,
-        records: &SpireRecords,
-        report: &mut ImportReport,
-    ) -> Result<(), Failure> {
-        let Some(theirs) = records.bundle_of(&own.trust_domain) else {
-            return Ok(());
-        };
-        let known = bundle_to_spire(own, None);
-        let missing = MissingAuthorities::between(theirs, &known);
-        for id in &missing.tainted {
-            let why = "SPIRE is withdrawing it, so nothing new is signed by it";
-            report.record_skipped(format!("authority {id}"), why);
-        }
-        for key in &theirs.wit_authorities {
-            let why = "Mintmark has no WIT-SVIDs";
-            report.record_skipped(format!("authority {}", key.key_id), why);
-        }
-        report.unchanged += missing.known;
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let mut added = missing.names();
-        if !self.dry_run {
-            let operation = "add SPIRE's authorities to the trust bundle";
-            let now = append(self.channel.clone(), &missing, operation, self.context).await?;
-            // The servers omit authorities that were revoked in this cluster.
-            let still = MissingAuthorities::between(theirs, &now).names();
-            for name in &still {
-                let why = "somebody has revoked it in this cluster";
-                report.record_skipped(format!("authority {name}"), why);
-            }
-            added.retain(|name| !still.contains(name));
-        }
-        report.authorities = added;
-        Ok(())
-    }
-
-    /// Adds this cluster's authorities to SPIRE, so that its workloads trust SVIDs issued here.
-    async fn give_authorities(
-        &self,
-        own: &Bundle,
-        records: &SpireRecords,
-        spire: Channel,
-        report: &mut ImportReport,
-    ) -> Result<(), Failure> {
-        let Some(theirs) = records.bundle_of(&own.trust_domain) else {
-            return Ok(());
-        };
-        let missing = MissingAuthorities::between(&bundle_to_spire(own, None), theirs);
-        if !missing.is_empty() && !self.dry_run {
-            let operation = "add this cluster's authorities to SPIRE's bundle";
-            append(spire, &missing, operation, self.context).await?;
-        }
-        report.authorities_added_to_spire = missing.names();
-        Ok(())
-    }
-
     /// Imports SPIRE's federation relationships.
     async fn federations(
         &self,
@@ -231,7 +197,7 @@ impl Importer<'_> {
                 )),
                 None if self.dry_run => report.federations.push(domain.clone()),
                 None => {
-                    let made = accept::create(&mut client, wanted.clone(), self.context).await?;
+                    let made = accept::create(&mut client, wanted.clone(), &self.limited).await?;
                     match made {
                         Ok(()) => report.federations.push(domain.clone()),
                         Err(status) => {
@@ -252,7 +218,7 @@ impl Importer<'_> {
             }
             if !self.dry_run {
                 let channel = self.channel.clone();
-                accept::put_bundle(bundle.clone(), channel, self.context).await?;
+                accept::put_bundle(bundle.clone(), channel, &self.limited).await?;
             }
             report.federations.push(domain.clone());
             report.notes.push(format!(
@@ -311,7 +277,14 @@ impl Importer<'_> {
                 update.entry.spiffe_id, update.entry.id
             ));
         }
-        let new: Vec<_> = changes.create.into_iter().map(|one| one.entry).collect();
+        let new = changes.create.into_iter().map(|one| one.entry);
+        // The servers refuse these too, but a dry run does not ask them.
+        let (new, admins): (Vec<_>, Vec<_>) = new.partition(|one| self.allow_roles || !one.admin);
+        for entry in admins {
+            let why =
+                "it can administer the cluster: review it, and import again with --allow-roles";
+            report.record_skipped(entry.spiffe_id, why);
+        }
         if self.dry_run {
             advice::print_advice(&new);
             report.entries = new;
@@ -320,7 +293,7 @@ impl Importer<'_> {
         if !new.is_empty() {
             let wire = new.iter().map(EntryDocument::to_wire);
             let wire = wire.collect::<Result<_, _>>()?;
-            let outcomes = requests::create(&mut client, wire, None, self.context).await;
+            let outcomes = requests::create(&mut client, wire, None, &self.limited).await;
             report.entries = requests::collect_results(outcomes, &new, "create", failure);
             advice::print_advice(&report.entries);
         }
@@ -332,86 +305,6 @@ impl Importer<'_> {
 fn is_same_url(one: &str, other: &str) -> bool {
     let [one, other] = [one, other].map(|url| EndpointUrl::parse(url).ok());
     one.is_some() && one == other
-}
-
-/// Authorities that are in one bundle but not in another.
-#[derive(Default)]
-struct MissingAuthorities {
-    x509: Vec<types::X509Certificate>,
-    jwt: Vec<types::JwtKey>,
-    /// Tainted authorities, which are skipped.
-    tainted: Vec<String>,
-    /// Number of authorities in both bundles.
-    known: usize,
-}
-
-impl MissingAuthorities {
-    fn between(from: &types::Bundle, to: &types::Bundle) -> Self {
-        let mut missing = Self::default();
-        for one in &from.x509_authorities {
-            if to
-                .x509_authorities
-                .iter()
-                .any(|known| known.asn1 == one.asn1)
-            {
-                missing.known += 1;
-            } else if one.tainted {
-                missing.tainted.push(certificate_name(one));
-            } else {
-                missing.x509.push(one.clone());
-            }
-        }
-        for one in &from.jwt_authorities {
-            if to
-                .jwt_authorities
-                .iter()
-                .any(|known| known.key_id == one.key_id)
-            {
-                missing.known += 1;
-            } else if one.tainted {
-                missing.tainted.push(one.key_id.clone());
-            } else {
-                missing.jwt.push(one.clone());
-            }
-        }
-        missing
-    }
-
-    fn is_empty(&self) -> bool {
-        self.x509.is_empty() && self.jwt.is_empty()
-    }
-
-    fn names(&self) -> Vec<String> {
-        let x509 = self.x509.iter().map(certificate_name);
-        x509.chain(self.jwt.iter().map(|key| key.key_id.clone()))
-            .collect()
-    }
-}
-
-/// Returns the display name of an authority, or a placeholder if its certificate cannot be parsed.
-fn certificate_name(certificate: &types::X509Certificate) -> String {
-    let anchor = BundleCertificate::parse(&certificate.asn1);
-    anchor.map_or_else(
-        |_| "(unreadable)".to_owned(),
-        |anchor| anchor.id().to_owned(),
-    )
-}
-
-/// Appends authorities to the bundle of a SPIRE or Mintmark server, and returns the resulting bundle.
-async fn append(
-    channel: Channel,
-    missing: &MissingAuthorities,
-    operation: &str,
-    context: &Context,
-) -> Result<types::Bundle, Failure> {
-    let mut client = BundleClient::new(channel);
-    let asked = bundles::AppendBundleRequest {
-        x509_authorities: missing.x509.clone(),
-        jwt_authorities: missing.jwt.clone(),
-        ..bundles::AppendBundleRequest::default()
-    };
-    let call = async |asked| client.append_bundle(asked).await;
-    send_with_approval(context, operation, asked, call).await
 }
 
 /// Treats an RPC that older SPIRE servers do not implement as an empty response.

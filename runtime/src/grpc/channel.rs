@@ -111,7 +111,7 @@ fn endpoint(target: &DialTarget) -> Endpoint {
             (address.to_string(), scheme)
         }
         // The authority that gRPC's own clients use for a Unix target.
-        DialTarget::Unix(_) => (String::from("localhost"), "http"),
+        DialTarget::Unix(_) | DialTarget::UnixOfUser(..) => (String::from("localhost"), "http"),
     };
     // An `Address` is always a valid authority. If it were not, only the request's authority would be affected.
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))

@@ -134,7 +134,7 @@ impl HttpClient {
             DialTarget::Tcp { address, tls } => {
                 HeaderValue::from_str(&authority(address, tls.is_some())).ok()
             }
-            DialTarget::Unix(_) => None,
+            DialTarget::Unix(_) | DialTarget::UnixOfUser(..) => None,
         };
         let host = host.unwrap_or_else(|| HeaderValue::from_static("localhost"));
         request.headers_mut().insert(header::HOST, host);

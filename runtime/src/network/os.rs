@@ -1,7 +1,6 @@
-//! The operating system's network: TCP through tokio, Unix sockets through [`crate::unix`].
+//! The operating system's network: TCP through tokio, and Unix sockets through [`crate::unix`].
 //!
-//! Always holds: TCP connections have no Nagle delay. Not here: time-outs, which belong to the
-//! caller who knows how long it can wait.
+//! Nagle's algorithm is disabled on all TCP connections. Callers apply their own timeouts.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,7 +17,7 @@ use super::{
 use crate::task::Executor;
 use crate::unix;
 
-/// [`Network`] of the machine we run on.
+/// The real machine's [`Network`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsNetwork;
 
@@ -38,7 +37,7 @@ impl Network for OsNetwork {
 
     async fn connect_public(&self, address: &Address) -> io::Result<BoxStream> {
         let found = tokio::net::lookup_host((address.host(), address.port())).await?;
-        // Connected by what was looked at: a second question could have another answer.
+        // Connect to the addresses that were checked: a second lookup could return different ones.
         let public: Vec<SocketAddr> = found.filter(|one| is_public_address(one.ip())).collect();
         if public.is_empty() {
             return Err(NotPublicError::new(address).into());
@@ -84,7 +83,7 @@ impl Network for OsNetwork {
                 SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             };
             let socket = tokio::net::UdpSocket::bind((any, 0)).await?;
-            // Of a datagram socket this only chooses the route.
+            // Connecting a datagram socket only selects the route.
             match socket
                 .connect(remote)
                 .await
@@ -99,6 +98,12 @@ impl Network for OsNetwork {
 
     async fn connect_unix(&self, path: &Path) -> io::Result<BoxStream> {
         Ok(Box::new(tokio::net::UnixStream::connect(path).await?))
+    }
+
+    async fn connect_unix_with_peer_uid(&self, path: &Path) -> io::Result<(BoxStream, u32)> {
+        let stream = tokio::net::UnixStream::connect(path).await?;
+        let uid = stream.peer_cred()?.uid();
+        Ok((Box::new(stream), uid))
     }
 
     async fn listen_unix(
@@ -134,7 +139,7 @@ async fn tcp(address: &Address) -> io::Result<tokio::net::TcpStream> {
     Ok(stream)
 }
 
-/// Listening failed; the message names the address, which the system's error does not.
+/// Adds the address to a listen error, since the system's error lacks it.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}")]
 struct ListenError {
@@ -152,7 +157,7 @@ struct TcpListener(tokio::net::TcpListener);
 impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, ConnectionPeer)> {
         let (stream, address) = self.0.accept().await?;
-        // A peer that is gone already shows up as an error here; it is found out on first use.
+        // This fails if the peer has already disconnected, which the first use will report.
         let _ = stream.set_nodelay(true);
         Ok((Box::new(stream), ConnectionPeer::Tcp(address)))
     }

@@ -6,22 +6,23 @@
 use mintmark_identity::bundle::{BundleCertificate, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::Certificate;
+use mintmark_identity::svid::x509::portability::check_portable_anchor;
 use mintmark_proto::convert::bundle::anchors_from_spire;
-use mintmark_proto::mintmark::raft::v1::{Actor, AppendAuthorities, command};
+use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, command};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_proto::spire::bundle as wire;
 
+use crate::policy::Permit;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::FORMAT_WITHDRAWALS;
+use crate::state::{FORMAT_GUARDS, State};
 
 /// Adds the request's authorities to the bundle.
 pub(super) async fn append(
     guard: &RequestGuard,
-    actor: &Actor,
+    permit: &Permit,
     request: &wire::AppendBundleRequest,
 ) -> Result<(), ApiError> {
-    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     if !request.wit_authorities.is_empty() {
         return Err(ApiError::invalid(
             "wit_authorities",
@@ -50,14 +51,33 @@ pub(super) async fn append(
         ));
     }
     let now = guard.host.clock.now();
-    let authorities = guard
+    let mut authorities = guard
         .consensus
         .read(|state| state.new_foreign_authorities(offered, now));
     if authorities.is_empty() {
         return Ok(());
     }
+    // Workloads receive these with their own SVIDs, and a strict parser would reject the whole response.
+    let certificates = authorities.iter().map(|one| &one.certificate);
+    for certificate in certificates.filter(|certificate| !certificate.is_empty()) {
+        check_portable_anchor(certificate)
+            .map_err(|error| ApiError::invalid("x509_authorities", error))?;
+    }
+    // Older cluster formats do not check this in `apply()`.
+    guard
+        .consensus
+        .read(|state| state.check_authorities_are_local(&authorities))
+        .map_err(|problem| ApiError::invalid("the bundle", format!("is refused: {problem}")))?;
+    if let Some(import) = permit.import()
+        && guard.consensus.read(State::format_version) >= FORMAT_GUARDS
+    {
+        for authority in &mut authorities {
+            authority.imported_from.clone_from(&import.source);
+        }
+    }
     let body = command::Body::AppendAuthorities(AppendAuthorities { authorities });
-    guard.propose(actor.clone(), body, None).await.map(drop)
+    let actor = permit.actor().clone();
+    guard.propose(actor, body, None).await.map(drop)
 }
 
 fn x509_authority(anchor: &BundleCertificate) -> Result<Authority, ApiError> {

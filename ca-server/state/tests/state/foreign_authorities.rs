@@ -1,8 +1,10 @@
 //! Authorities of a SPIRE server in the trust bundle.
 
+use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AppendAuthorities, PruneExpired, Refusal, RevokeAuthority,
+    AppendAuthorities, PruneExpired, PutFederation, Refusal, RevokeAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_state::testing::*;
@@ -90,4 +92,35 @@ fn what_cannot_verify_anything_is_refused() {
     let mut old = TestCluster::with_authorities();
     let theirs = [old.authority("s-x", AuthorityKind::X509, 7)];
     old.refuse(local_actor(), append(&theirs), Refusal::Format);
+}
+
+#[test]
+fn an_authority_of_another_trust_domain_is_refused() {
+    let mut cluster = TestCluster::with_governance();
+    let mut partner = Bundle::empty(TrustDomain::parse("partner.test").unwrap());
+    let certificate = BundleCertificate::parse(&key_material(7).certificate);
+    partner.x509.push(certificate.unwrap());
+    let put = PutFederation {
+        trust_domain: "partner.test".to_owned(),
+        bundle: partner.to_document(),
+        ..PutFederation::default()
+    };
+    cluster.accept(local_actor(), Body::PutFederation(put));
+    for kind in [AuthorityKind::X509, AuthorityKind::Jwt] {
+        let partners = cluster.authority("p", kind, 7);
+        cluster.refuse(local_actor(), append(&[partners]), Refusal::Invalid);
+    }
+
+    let [other, own] = ["spiffe://example.org.test", "spiffe://example.org"].map(|uri| {
+        let KeyMaterial { certificate, spki } = KeyMaterial::generate(Some(uri));
+        Authority {
+            certificate,
+            public_key_spki: spki,
+            ..cluster.authority("s", AuthorityKind::X509, 8)
+        }
+    });
+    cluster.refuse(local_actor(), append(&[other]), Refusal::Invalid);
+    assert_eq!(sizes(&cluster), (1, 1));
+    cluster.accept(local_actor(), append(&[own]));
+    assert_eq!(sizes(&cluster), (2, 1));
 }

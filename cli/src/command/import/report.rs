@@ -21,6 +21,8 @@ pub struct ImportReport {
     /// Authorities of this cluster that SPIRE's workloads now trust.
     #[serde(rename = "given_authorities")]
     pub authorities_added_to_spire: Vec<String>,
+    /// Imported authorities that SPIRE has revoked, and that local workloads no longer trust.
+    pub revoked_authorities: Vec<String>,
     /// Names of the imported trust domains.
     pub federations: Vec<String>,
     pub entries: Vec<EntryDocument>,
@@ -78,11 +80,20 @@ impl ImportReport {
         for entry in &self.entries {
             lines.push(format!("{verb}  {}  {}", entry.spiffe_id, entry.id));
         }
+        let added = lines.len();
+        let revoked = match self.dry_run {
+            true => "would revoke",
+            false => "revoked",
+        };
+        for id in &self.revoked_authorities {
+            lines.push(format!(
+                "{revoked}  authority {id}, which SPIRE has revoked"
+            ));
+        }
         for what in &self.conflicts {
             lines.push(format!("differs, stays as it is here  {what}"));
         }
         let left_out: usize = self.left_out.values().map(Vec::len).sum();
-        let added = lines.len() - self.conflicts.len();
         lines.push(format!(
             "{verb}: {added}, there already: {}, different: {}, not taken: {left_out}",
             self.unchanged,

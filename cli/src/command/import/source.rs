@@ -18,6 +18,8 @@ use mintmark_proto::spire::trustdomain::ListFederationRelationshipsRequest;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
 use mintmark_proto::spire::types::federation_relationship::BundleEndpointProfile;
+use mintmark_runtime::dial::DialTarget;
+use mintmark_runtime::grpc::create_channel;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
@@ -27,7 +29,7 @@ use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::field_formats::{deserialize_number, null_as_default};
 use crate::command::entry::requests;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request, socket_channel};
+use crate::connect::{RESPONSE_BYTES_MAX, channel_options, send_request};
 use crate::consistency::Consistency;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
@@ -126,7 +128,7 @@ impl SpireRecords {
     }
 }
 
-/// Parses the output of `bundle show -format spiffe`, which names no trust domain and is always the server's own.
+/// Parses the output of `bundle show -format spiffe`, which names no trust domain. Only its certificates may reveal a partner's.
 fn own_document(fields: Map<String, Value>, own: &TrustDomain) -> Result<types::Bundle, String> {
     let text = Value::Object(fields).to_string();
     let read = Bundle::from_document(own, text.as_bytes());
@@ -267,21 +269,51 @@ fn parse_text(text: &str, own: &TrustDomain, records: &mut SpireRecords) -> Resu
     }
 }
 
-/// Fetches all records from a SPIRE server.
-pub async fn fetch_from_spire_server(
+/// Connects to a SPIRE server that runs as `expected_uid`, or by default as root or the current user. Any local user can
+/// create SPIRE's default socket while its directory is missing.
+pub async fn connect(
     socket: &Path,
+    expected_uid: Option<u32>,
     context: &Context,
-) -> Result<SpireRecords, Failure> {
-    if let Err(error) = context.host.network.connect_unix(socket).await {
+) -> Result<Channel, Failure> {
+    let network = &context.host.network;
+    let connected = network.connect_unix_with_peer_uid(socket).await;
+    let (_, uid) = connected.map_err(|error| {
         let what = format!("cannot reach the SPIRE server at {}", socket.display());
-        return Err(Failure::new("MM-3021", Exit::Unavailable, what)
+        Failure::new("MM-3021", Exit::Unavailable, what)
             .with_cause(&error)
             .with_next_step(
                 "run the command as root on the machine of the SPIRE server, and name the `socket_path` of its \
                  configuration with --spire-socket",
-            ));
+            )
+    })?;
+    if !is_trusted_user(uid, expected_uid, nix::unistd::geteuid().as_raw()) {
+        let what = format!(
+            "{} is served by uid {uid}, which is not trusted",
+            socket.display()
+        );
+        return Err(Failure::new("MM-3792", Exit::Denied, what).with_next_step(
+            "look up the user that your SPIRE server runs as, and pass its ID with --spire-uid; if that is another \
+             user, this socket is not SPIRE's",
+        ));
     }
-    let channel = socket_channel(&context.host, socket);
+    let target = DialTarget::UnixOfUser(socket.to_owned(), uid);
+    Ok(create_channel(network.clone(), target, channel_options()))
+}
+
+fn is_trusted_user(uid: u32, expected_uid: Option<u32>, own_uid: u32) -> bool {
+    expected_uid.map_or(uid == 0 || uid == own_uid, |expected| uid == expected)
+}
+
+/// Names a SPIRE server by its host and socket, because SPIRE has no stable identifier.
+pub fn server_name(socket: &Path, context: &Context) -> String {
+    let host = context.host.machine_name().unwrap_or_default();
+    let socket = std::path::absolute(socket).unwrap_or_else(|_| socket.to_owned());
+    format!("{host}:{}", socket.display())
+}
+
+/// Fetches all records from a SPIRE server.
+pub async fn fetch_from_spire_server(channel: Channel) -> Result<SpireRecords, Failure> {
     let asked = GetBundleRequest { output_mask: None };
     let mut client = BundleClient::new(channel.clone());
     let own = send_request("get SPIRE's bundle", client.get_bundle(asked)).await?;
@@ -396,6 +428,15 @@ mod tests {
                 Some(BundleEndpointProfile::HttpsSpiffe(_))
             ));
         }
+    }
+
+    #[test]
+    fn only_root_the_current_user_or_the_named_user_may_serve_the_socket() {
+        assert!(!is_trusted_user(65_534, None, 0));
+        assert!(is_trusted_user(0, None, 1_000));
+        assert!(is_trusted_user(1_000, None, 1_000));
+        assert!(is_trusted_user(990, Some(990), 0));
+        assert!(!is_trusted_user(1_000, Some(990), 1_000));
     }
 
     #[test]

@@ -1,0 +1,266 @@
+//! Keeps the authorities of SPIRE and of this cluster in each other's bundles.
+//!
+//! Only this cluster's own authorities are sent to SPIRE. Revocation is permanent, so an imported authority is revoked
+//! only if the server that it came from no longer has it. An old file or another server proves nothing.
+
+use ca_server::state::other_trust_domain_of;
+use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::convert::bundle::bundle_to_spire;
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesRequest, RevokeAuthorityRequest};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
+use mintmark_proto::spire::bundle as bundles;
+use mintmark_proto::spire::bundle::bundle_client::BundleClient;
+use mintmark_proto::spire::types;
+use tonic::transport::Channel;
+
+use super::Importer;
+use super::report::ImportReport;
+use crate::approvals::send_with_approval;
+use crate::connect::{RESPONSE_BYTES_MAX, send_request};
+use crate::context::Context;
+use crate::failure::{Exit, Failure};
+
+impl Importer<'_> {
+    /// Imports and revokes authorities according to SPIRE's bundle, and sends this cluster's to `spire`, if given. A
+    /// failed step does not prevent the others.
+    pub(super) async fn authorities(
+        &self,
+        own: &Bundle,
+        theirs: &types::Bundle,
+        spire: Option<Channel>,
+        report: &mut ImportReport,
+    ) -> Result<(), Failure> {
+        let client = ClusterClient::new(self.channel.clone());
+        let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let call = client.list_authorities(ListAuthoritiesRequest {});
+        let known = send_request("list authorities", call).await?.authorities;
+        let mut outcome = self.add_authorities(own, theirs, report).await;
+        if let Some(spire) = spire {
+            let given = self.give_authorities(own, &known, theirs, spire, report);
+            outcome = outcome.and(given.await);
+        }
+        for authority in &known {
+            outcome = outcome.and(self.follow_withdrawal(authority, theirs, report).await);
+        }
+        outcome
+    }
+
+    /// Imports SPIRE's authorities, so that local workloads trust SVIDs issued by SPIRE.
+    async fn add_authorities(
+        &self,
+        own: &Bundle,
+        theirs: &types::Bundle,
+        report: &mut ImportReport,
+    ) -> Result<(), Failure> {
+        let known = bundle_to_spire(own, None);
+        let missing = MissingAuthorities::between(theirs, &known);
+        for id in &missing.tainted {
+            let why = "SPIRE is withdrawing it, so nothing new is signed by it";
+            report.record_skipped(format!("authority {id}"), why);
+        }
+        for key in &theirs.wit_authorities {
+            let why = "Mintmark has no WIT-SVIDs";
+            report.record_skipped(format!("authority {}", key.key_id), why);
+        }
+        report.unchanged += missing.known;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let mut added = missing.names();
+        if !self.dry_run {
+            let operation = "add SPIRE's authorities to the trust bundle";
+            let now = append(self.channel.clone(), &missing, operation, &self.limited).await?;
+            // The servers omit authorities that were revoked in this cluster.
+            let still = MissingAuthorities::between(theirs, &now).names();
+            for name in &still {
+                let why = "somebody has revoked it in this cluster";
+                report.record_skipped(format!("authority {name}"), why);
+            }
+            added.retain(|name| !still.contains(name));
+        }
+        report.authorities = added;
+        Ok(())
+    }
+
+    /// Adds this cluster's own authorities to SPIRE, so that its workloads trust SVIDs issued here.
+    async fn give_authorities(
+        &self,
+        own: &Bundle,
+        known: &[Authority],
+        theirs: &types::Bundle,
+        spire: Channel,
+        report: &mut ImportReport,
+    ) -> Result<(), Failure> {
+        let mut missing = MissingAuthorities::between(&bundle_to_spire(own, None), theirs);
+        for foreign in known.iter().filter(|one| one.foreign) {
+            missing.x509.retain(|one| one.asn1 != foreign.certificate);
+            missing.jwt.retain(|one| one.key_id != foreign.id);
+        }
+        if !missing.is_empty() && !self.dry_run {
+            let operation = "add this cluster's authorities to SPIRE's bundle";
+            append(spire, &missing, operation, self.context).await?;
+        }
+        report.authorities_added_to_spire = missing.names();
+        Ok(())
+    }
+
+    /// Revokes an imported authority that SPIRE has removed, and reports any other withdrawal that only one side knows.
+    async fn follow_withdrawal(
+        &self,
+        authority: &Authority,
+        theirs: &types::Bundle,
+        report: &mut ImportReport,
+    ) -> Result<(), Failure> {
+        let id = &authority.id;
+        let end = authority.not_after_ms;
+        if end != 0 && end <= self.context.now().unix_millis() {
+            return Ok(());
+        }
+        let is_revoked = authority.state() == AuthorityState::Revoked;
+        // SPIRE always has an X.509 authority, so a bundle without one is not evidence of a revocation.
+        let is_from_there = !self.source.is_empty()
+            && authority.imported_from == self.source
+            && !theirs.x509_authorities.is_empty();
+        match (authority.foreign, is_revoked, taint_in(theirs, authority)) {
+            (false, true, Some(_)) => report.record_conflict(format!(
+                "authority {id}: it is revoked here, but SPIRE's workloads trust it until it expires"
+            )),
+            (true, false, Some(true)) => report.record_conflict(format!(
+                "authority {id}: SPIRE has tainted it; import again after SPIRE has revoked it"
+            )),
+            (true, false, None) if is_from_there => {
+                if !self.dry_run {
+                    self.revoke(id).await?;
+                }
+                report.revoked_authorities.push(id.clone());
+            }
+            (true, false, None) => report.record_conflict(format!(
+                "authority {id}: it is not in SPIRE's bundle; if SPIRE revoked it, run `mintmark authority revoke {id}`"
+            )),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn revoke(&self, id: &str) -> Result<(), Failure> {
+        let mut client = ClusterClient::new(self.channel.clone());
+        let asked = RevokeAuthorityRequest {
+            authority_id: id.to_owned(),
+        };
+        let operation = format!("revoke authority {id}, which SPIRE has revoked");
+        let call = async |asked| client.revoke_authority(asked).await;
+        let revoked = send_with_approval(self.context, &operation, asked, call).await;
+        revoked.map(drop)
+    }
+}
+
+/// Refuses a bundle whose certificates name another trust domain, whatever the bundle itself claims.
+pub(super) fn check_trust_domain(bundle: &types::Bundle, own: &TrustDomain) -> Result<(), Failure> {
+    let mut certificates = bundle.x509_authorities.iter();
+    match certificates.find_map(|one| other_trust_domain_of(&one.asn1, own)) {
+        None => Ok(()),
+        Some(other) => {
+            let what =
+                format!("the bundle has an authority of {other}, and this cluster is of {own}");
+            Err(Failure::new("MM-3791", Exit::Usage, what))
+        }
+    }
+}
+
+/// Returns whether the bundle marks an authority as tainted, or `None` if it does not contain it.
+fn taint_in(bundle: &types::Bundle, authority: &Authority) -> Option<bool> {
+    if authority.kind() == AuthorityKind::X509 {
+        let mut certificates = bundle.x509_authorities.iter();
+        // One item may hold several certificates.
+        let found = certificates.find(|one| {
+            let anchors = BundleCertificate::parse_concatenated(&one.asn1).unwrap_or_default();
+            anchors.iter().any(|anchor| anchor.id() == authority.id)
+        });
+        return found.map(|one| one.tainted);
+    }
+    let mut keys = bundle.jwt_authorities.iter();
+    let found = keys.find(|key| key.key_id == authority.id);
+    found.map(|key| key.tainted)
+}
+
+/// Authorities that are in one bundle but not in another.
+#[derive(Default)]
+struct MissingAuthorities {
+    x509: Vec<types::X509Certificate>,
+    jwt: Vec<types::JwtKey>,
+    /// Tainted authorities, which are skipped.
+    tainted: Vec<String>,
+    /// Number of authorities in both bundles.
+    known: usize,
+}
+
+impl MissingAuthorities {
+    fn between(from: &types::Bundle, to: &types::Bundle) -> Self {
+        let mut missing = Self::default();
+        for one in &from.x509_authorities {
+            if to
+                .x509_authorities
+                .iter()
+                .any(|known| known.asn1 == one.asn1)
+            {
+                missing.known += 1;
+            } else if one.tainted {
+                missing.tainted.push(certificate_name(one));
+            } else {
+                missing.x509.push(one.clone());
+            }
+        }
+        for one in &from.jwt_authorities {
+            if to
+                .jwt_authorities
+                .iter()
+                .any(|known| known.key_id == one.key_id)
+            {
+                missing.known += 1;
+            } else if one.tainted {
+                missing.tainted.push(one.key_id.clone());
+            } else {
+                missing.jwt.push(one.clone());
+            }
+        }
+        missing
+    }
+
+    fn is_empty(&self) -> bool {
+        self.x509.is_empty() && self.jwt.is_empty()
+    }
+
+    fn names(&self) -> Vec<String> {
+        let x509 = self.x509.iter().map(certificate_name);
+        x509.chain(self.jwt.iter().map(|key| key.key_id.clone()))
+            .collect()
+    }
+}
+
+/// Returns the display name of an authority, or a placeholder if its certificate cannot be parsed.
+fn certificate_name(certificate: &types::X509Certificate) -> String {
+    let anchor = BundleCertificate::parse(&certificate.asn1);
+    anchor.map_or_else(
+        |_| "(unreadable)".to_owned(),
+        |anchor| anchor.id().to_owned(),
+    )
+}
+
+/// Appends authorities to the bundle of a SPIRE or Mintmark server, and returns the resulting bundle.
+async fn append(
+    channel: Channel,
+    missing: &MissingAuthorities,
+    operation: &str,
+    context: &Context,
+) -> Result<types::Bundle, Failure> {
+    let mut client = BundleClient::new(channel);
+    let asked = bundles::AppendBundleRequest {
+        x509_authorities: missing.x509.clone(),
+        jwt_authorities: missing.jwt.clone(),
+        ..bundles::AppendBundleRequest::default()
+    };
+    let call = async |asked| client.append_bundle(asked).await;
+    send_with_approval(context, operation, asked, call).await
+}
