@@ -1,8 +1,7 @@
-//! The agent's private socket: status, and why a workload has or lacks an identity.
+//! The agent's admin socket (`mintmark.agentadmin.v1.AgentAdmin`): reports status, and explains why a workload has or
+//! lacks an identity.
 //!
-//! Responsible for: the service `mintmark.agentadmin.v1.AgentAdmin`. Always holds: it changes
-//! nothing and tells no key and no token; only the agent's own user and root can connect. Not
-//! here: what is found out about a process (`workload`).
+//! The service is read-only and never returns keys or tokens. Only root and the agent's user can connect.
 
 use std::sync::Arc;
 
@@ -34,31 +33,27 @@ use crate::{
 };
 use mintmark_identity::tls::SvidSource;
 
-/// Entries that nearly match and are shown.
+/// Maximum number of near matches to report.
 const NEAR_MATCHES_MAX: usize = 10;
-/// The largest request.
+/// Maximum request size, in bytes.
 const REQUEST_MAX: usize = 16 << 10;
 
 /// Implements the agent's admin API.
 #[derive(Clone, Debug)]
 pub struct AgentAdminService {
-    /// What workloads are served from.
     pub local_api: LocalApiState,
-    /// The agent's own SVID.
     pub own_svid: OwnSvid,
-    /// Why servers do not accept the agent, while they do not.
+    /// The reason that servers currently reject the agent, if any.
     pub server_refusal: CurrentServerRefusal,
     pub servers: ServerClient,
-    /// Whether a stream of updates is open.
+    /// Whether an update stream is open.
     pub connected: watch::Receiver<bool>,
-    /// When the agent started.
     pub started_at: Timestamp,
-    /// Whom the configuration names as brokers.
+    /// The configured brokers.
     pub brokers: Vec<SpiffeId>,
 }
 
 impl AgentAdminService {
-    /// The service, ready to be routed.
     #[must_use]
     pub fn service(self) -> AgentAdminServer<Self> {
         AgentAdminServer::new(self).max_decoding_message_size(REQUEST_MAX)
@@ -70,7 +65,7 @@ impl AgentAdminService {
             .map_or_else(String::new, |svid| svid.spiffe_id().to_string())
     }
 
-    /// Nobody can be these brokers.
+    /// Returns the configured brokers that have no entry, and so can never authenticate.
     fn unregistered_brokers(&self, state: &AgentState) -> Vec<String> {
         let is_unknown = |id: &&SpiffeId| state.entries.with_spiffe_id(id).is_empty();
         let unknown = self.brokers.iter().filter(is_unknown);
@@ -119,7 +114,10 @@ impl AgentAdminService {
             .cache
             .last_failed_attempt(&cached_entry.entry.id);
         let millis = |at: Option<Timestamp>| at.map_or(0, Timestamp::unix_millis);
+        let is_prefetched =
+            !cached_entry.is_shared && !cached_entry.entry.disable_x509_svid_prefetch;
         Match {
+            issued_on_first_use: !is_prefetched && svid.is_none() && problem.is_none(),
             entry: Some(cached_entry.entry.as_ref().into()),
             since_ms: cached_entry.received_at.unix_millis(),
             svid_issued_at_ms: millis(svid.map(|svid| svid.received_at)),

@@ -1,11 +1,9 @@
-//! Our own cluster service, `mintmark.cluster.v1`.
+//! The cluster service, `mintmark.cluster.v1`.
 //!
-//! Always: a server joins with a token that admits servers, by a key it proved, and gets nothing but its
-//! own certificate and the data key wrapped to its own vault; becoming a member of the Raft group is
-//! another job's work, not the request's.
-//!
-//! Not here: admission, joining and that job (`cluster`).
+//! A server joins with a server token and proof of possession of its key. It receives only its own certificate and the
+//! data key wrapped to its vault. A background job in `cluster` adds it to the Raft group afterwards.
 
+mod access;
 mod agents;
 pub(super) mod backup;
 mod join_tokens;
@@ -47,18 +45,16 @@ use crate::state::State;
 /// Implements `mintmark.cluster.v1.Cluster`.
 #[derive(Debug, Clone)]
 pub struct ClusterService {
-    /// What every request passes.
     pub guard: RequestGuard,
     pub keyring: Arc<Keyring>,
-    /// Which pods may become servers.
+    /// Verifies pods that ask to become servers.
     pub server_pods: Option<ServerPodVerifier>,
     pub rotation: AuthorityRotation,
-    /// What backups are made from.
     pub backup_source: BackupSource,
     /// When this process started.
     pub started_at: Timestamp,
     pub audit: AuditLog,
-    /// What jobs have noticed.
+    /// Problems reported by background jobs.
     pub job_failures: JobFailures,
     commit_prober: CommitProber,
 }
@@ -92,6 +88,16 @@ impl wire::cluster_server::Cluster for ClusterService {
             backup::create_backup(&self.guard, &self.backup_source, actor, request.get_ref())
                 .await?;
         Ok(Response::new(pieces))
+    }
+
+    async fn preview_restore(
+        &self,
+        request: Request<wire::ConfirmRestoreRequest>,
+    ) -> Result<Response<wire::ConfirmRestoreResponse>, Status> {
+        let action = Action::PreviewRestore;
+        let (caller, _) = self.guard.authorize(&request, action).await?;
+        let preview = backup::preview_restore(&self.guard, &caller, request.into_inner());
+        Ok(Response::new(Box::pin(preview).await?))
     }
 
     async fn confirm_restore(
@@ -363,6 +369,17 @@ impl wire::cluster_server::Cluster for ClusterService {
         ))
     }
 
+    async fn explain_access(
+        &self,
+        request: Request<wire::ExplainAccessRequest>,
+    ) -> Result<Response<wire::ExplainAccessResponse>, Status> {
+        let (caller, permit) = self.guard.authorize(&request, Action::ExplainAccess).await?;
+        let query = access::AccessQuery::from_wire(request.get_ref())?;
+        let explain = |state: &State| query.run(&permit.view(state));
+        let response = self.guard.read_with_query_slot(&caller, explain).await?;
+        Ok(Response::new(response))
+    }
+
     async fn find_entries(
         &self,
         request: Request<wire::FindEntriesRequest>,
@@ -395,7 +412,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         Ok(Response::new(wire::FinishUpgradeResponse { format }))
     }
 
-    /// Takes no notice of an idempotency key: what is so already is not changed again.
+    /// Ignores the idempotency key, because the change is idempotent.
     async fn change_settings(
         &self,
         request: Request<wire::ChangeSettingsRequest>,
@@ -414,7 +431,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         }))
     }
 
-    /// Takes no notice of an idempotency key, as for the settings.
+    /// Ignores the idempotency key, because the change is idempotent.
     async fn change_witnesses(
         &self,
         request: Request<wire::ChangeWitnessesRequest>,
@@ -446,7 +463,7 @@ impl ClusterService {
             .read(|state| responses::replacement_status(state, now))
     }
 
-    /// How the cluster looks from here.
+    /// Returns the cluster's status as seen by this server.
     #[must_use]
     pub fn status(&self) -> wire::Status {
         let consensus = &self.guard.consensus;
@@ -471,8 +488,7 @@ impl ClusterService {
         consensus.read(|state| responses::cluster_status(state, &raft, &own))
     }
 
-    /// Taints or revokes, and says how the authority stands then. The state alone decides whether it
-    /// may be.
+    /// Taints or revokes an authority and returns its new state. The state machine decides whether that is allowed.
     async fn withdraw(
         &self,
         permit: Permit,
@@ -497,7 +513,7 @@ impl ClusterService {
                 .cloned()
                 .or_else(|| foreign(state))
         };
-        // Only when a repeated request comes after the authority expired and was forgotten.
+        // Possible only if a repeated request arrives after the authority expired and was deleted.
         let gone = || ApiError::NotFound {
             item_name: format!("authority {authority_id}"),
         };

@@ -11,10 +11,20 @@ use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::workload_secret::WorkloadSecret;
-use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, Leaf};
+use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
-use crate::state::{NearMatch, NodeNameConflict, State};
+use crate::state::changes::{LEADS_TO, values_after, values_before};
+use crate::state::{Holder, NearMatch, NodeNameConflict, Origin, Privilege, State, Step, Target};
+
+/// The visible end of a path to an identity or a secret.
+#[derive(Debug)]
+pub struct VisiblePath<'a> {
+    /// `None` if the path starts outside the caller's scopes.
+    pub origin: Option<Origin<'a>>,
+    /// In the order in which the origin takes them.
+    pub steps: Vec<Step<'a>>,
+}
 
 /// The part of the state that is visible to one caller.
 #[derive(Debug)]
@@ -80,14 +90,18 @@ impl<'a> ScopedState<'a> {
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// Returns the unused join tokens, soonest expiry first. A token without an alias is visible only to unrestricted
-    /// callers.
+    /// Returns the unused join tokens, soonest expiry first.
     pub fn unused_join_tokens(&self) -> impl Iterator<Item = &'a JoinToken> {
         let tokens = self.state.unused_join_tokens_by_expiry();
-        tokens.filter(|token| {
-            let name = parsed(&token.alias_spiffe_id);
-            self.is_unrestricted() || name.is_some_and(|name| self.scopes.contains_id(&name))
-        })
+        tokens.filter(|token| self.shows_join_token(token))
+    }
+
+    /// Returns true if the token's alias is in the caller's scopes. Server tokens and tokens without an alias are visible
+    /// only to unrestricted callers.
+    #[must_use]
+    pub fn shows_join_token(&self, token: &JoinToken) -> bool {
+        let alias = parsed(&token.alias_spiffe_id).filter(|alias| !alias.is_reserved());
+        self.is_unrestricted() || alias.is_some_and(|alias| self.scopes.contains_id(&alias))
     }
 
     /// Returns the secrets in the caller's scopes.
@@ -208,6 +222,53 @@ impl<'a> ScopedState<'a> {
         self.with_agents_in_sight(found)
     }
 
+    /// Returns true if this SPIFFE ID is within the caller's scopes.
+    #[must_use]
+    pub fn shows_id(&self, id: &SpiffeId) -> bool {
+        self.is_unrestricted() || self.scopes.contains_id(id)
+    }
+
+    /// Returns up to `limit` paths to a target, each without the part that leads through invisible objects.
+    #[must_use]
+    pub fn paths_to(&self, target: Target<'a>, limit: usize) -> Vec<VisiblePath<'a>> {
+        let shows_step = |step: &Step<'_>| match step.entry() {
+            Some(entry) => self.is_unrestricted() || self.shows(entry),
+            None => self.shows_id(&step.from) && self.shows_agent(&step.to),
+        };
+        let shows_origin = |origin: &Origin<'_>| match origin {
+            _ if self.is_unrestricted() => true,
+            Origin::Agent(id) => self.shows_agent(id),
+            Origin::JoinToken(token) => {
+                parsed(&token.alias_spiffe_id).is_some_and(|alias| self.shows_id(&alias))
+            }
+            // Both are the parent of a visible entry, or the target itself.
+            Origin::TokenIssuer(_) | Origin::Unclaimed(_) => true,
+            Origin::ApiKey(_) => false,
+        };
+        let paths = self.state.paths_to(target, limit).into_iter();
+        let visible = paths.map(|mut path| {
+            let last_hidden = path.steps.iter().rposition(|step| !shows_step(step));
+            path.steps.drain(..last_hidden.map_or(0, |at| at + 1));
+            VisiblePath {
+                origin: Some(path.origin).filter(|one| last_hidden.is_none() && shows_origin(one)),
+                steps: path.steps,
+            }
+        });
+        visible.collect()
+    }
+
+    /// Returns the visible privileges that the holder of an identity reaches. They may repeat.
+    pub fn privileges_of(&self, id: &'a SpiffeId) -> impl Iterator<Item = Privilege<'a>> {
+        let privileges = self.state.privileges_of(Holder::Identity(id));
+        privileges.filter(|privilege| match privilege {
+            _ if self.is_unrestricted() => true,
+            Privilege::Role(grant) => self.scopes.contains_scope(&grant.scope),
+            Privilege::Mark(entry) => self.shows(entry),
+            Privilege::Secret(secret) => self.scopes.contains_scope(&secret.scope),
+            Privilege::Delegation(_) => false,
+        })
+    }
+
     fn with_agents_in_sight(&self, mut found: Vec<NearMatch<'a>>) -> Vec<NearMatch<'a>> {
         for near in &mut found {
             near.agents.retain(|agent| self.shows_agent(agent));
@@ -237,6 +298,9 @@ impl<'a> ScopedState<'a> {
         if self.is_unrestricted() {
             return true;
         }
+        if !leaf.change.as_ref().is_none_or(|one| self.shows_diff(one)) {
+            return false;
+        }
         if let Some(change) = &leaf.entry {
             return self.shows_change(change);
         }
@@ -249,6 +313,24 @@ impl<'a> ScopedState<'a> {
         }
         let subject = parsed(&leaf.subject);
         subject.is_some_and(|id| id.is_agent() && self.shows_agent(&id))
+    }
+
+    /// Returns false if a diff names an earlier version or a descendant that is outside the caller's scopes.
+    fn shows_diff(&self, diff: &Change) -> bool {
+        // A value that moved to a continuation is missing here, and only unrestricted callers see continuations.
+        let before = |field| values_before(diff, field).first();
+        let (id, parent) = (before("spiffe_id"), before("parent_id"));
+        let shows_entry = id.and_then(|id| parsed(id)).is_none_or(|id| {
+            match parent.and_then(|parent| parsed(parent)) {
+                Some(parent) => self.scopes.can_see_entry(&id, &parent),
+                None => self.scopes.contains_id(&id),
+            }
+        });
+        let scope = before("scope").and_then(|scope| Scope::parse(scope).ok());
+        let mut below = values_after(diff, LEADS_TO).iter();
+        shows_entry
+            && scope.is_none_or(|scope| self.scopes.contains_scope(&scope))
+            && below.all(|id| parsed(id).is_some_and(|id| self.scopes.contains_id(&id)))
     }
 
     fn shows_change(&self, change: &EntryChange) -> bool {
@@ -269,4 +351,37 @@ impl<'a> ScopedState<'a> {
 
 fn parsed(text: &str) -> Option<SpiffeId> {
     SpiffeId::parse(text).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_identity::permitted_scopes::ScopedRoles;
+    use mintmark_identity::role::{OperatorRole, Permission, ScopedRole};
+    use mintmark_proto::mintmark::raft::v1::command::Body;
+    use mintmark_proto::mintmark::raft::v1::{UpdateEntries, update_entries};
+
+    use super::*;
+    use crate::state::testing::{TestCluster, entry, last_leaf, local_actor};
+
+    #[test]
+    fn a_tenant_does_not_see_what_an_entry_was_in_another_scope() {
+        let tenant = ScopedRoles::from_iter([ScopedRole {
+            role: OperatorRole::Tenant,
+            scope: Scope::parse("/acme").unwrap(),
+        }]);
+        for (old, is_visible) in [("/acme/old", true), ("/other/old", false)] {
+            let mut cluster = TestCluster::with_governance();
+            cluster.create(entry("web", "/acme/node", old, &["unix:uid:1"]));
+            let updates = vec![update_entries::Update {
+                entry: Some(entry("web", "/acme/node", "/acme/web", &["unix:uid:1"])),
+                expected_revision: 0,
+            }];
+            let body = Body::UpdateEntries(UpdateEntries { updates });
+            let leaf = last_leaf(&cluster.accept(local_actor(), body));
+            let view = ScopedState::new(&cluster.state, tenant.scopes_for(Permission::Read));
+            assert_eq!(view.can_see_leaf(&leaf), is_visible, "{old}");
+        }
+    }
 }

@@ -1,16 +1,19 @@
 //! `mintmark explain`: shows a process's selectors, the entries that match, and what is missing for near matches. Also
-//! used by `mintmark ui`.
+//! used by `mintmark ui`. `access` shows who can obtain an identity or a secret.
 
+mod access;
 mod explanation;
 
 use clap::Args;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::workload_secret::SecretName;
 use mintmark_proto::mintmark::agentadmin::v1 as agent;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::agentadmin::v1::explain_request::Target;
 use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::explain_access_request::Target as AccessTarget;
 use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 
@@ -33,6 +36,8 @@ Examples:
   mintmark explain --spiffe-id spiffe://example.org/web -o json
   mintmark explain --selector k8s:ns:shop --selector k8s:sa:web
                                                   a pod, or a process on another machine
+  mintmark explain --who-can-obtain spiffe://example.org/web
+  mintmark explain --secret db-password
 
 With -o wide it shows all entries that are near, and all selectors."
 )]
@@ -49,6 +54,12 @@ pub struct ExplainArgs {
     /// Explain the identities of a process with this selector, on any node. Repeat for each of its selectors.
     #[arg(long = "selector", group = "target", value_name = "KIND:VALUE", value_parser = Selector::parse)]
     selectors: Vec<Selector>,
+    /// Show who can obtain a SPIFFE ID, by which path, and which privileges it leads to.
+    #[arg(long, group = "target", value_name = "SPIFFE_ID")]
+    who_can_obtain: Option<SpiffeId>,
+    /// Show who can obtain a secret, and by which path.
+    #[arg(long, group = "target", value_name = "NAME")]
+    secret: Option<SecretName>,
 }
 
 fn pid(text: &str) -> Result<i32, String> {
@@ -88,6 +99,12 @@ impl From<ExplainArgs> for ExplainSubject {
 }
 
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
+    if let Some(id) = &args.who_can_obtain {
+        return access::run(AccessTarget::SpiffeId(id.to_string()), context).await;
+    }
+    if let Some(name) = &args.secret {
+        return access::run(AccessTarget::Secret(name.to_string()), context).await;
+    }
     let subject = ExplainSubject::from(args);
     let explanation = explain(&subject, context).await?;
     print(&explanation, context)?;

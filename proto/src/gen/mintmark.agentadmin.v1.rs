@@ -120,6 +120,9 @@ pub struct Match {
     pub svid_problem: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub serial: ::prost::alloc::string::String,
+    /// a shared entry that no local workload has used lately: it needs no SVID yet
+    #[prost(bool, tag = "7")]
+    pub issued_on_first_use: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NearMatch {

@@ -416,9 +416,32 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
             };
             told(cluster.explain_entries(by!(asked)).await)
         }
+        Action::ExplainAccess => {
+            let id = format!("spiffe://example.org/{OTHERS}/web");
+            let target = Some(cluster::explain_access_request::Target::SpiffeId(id));
+            told(
+                cluster
+                    .explain_access(by!(cluster::ExplainAccessRequest { target }))
+                    .await,
+            )
+        }
         Action::FindEntries => {
             let asked = cluster::FindEntriesRequest::default();
             told(cluster.find_entries(by!(asked)).await)
+        }
+        Action::PreviewRestore => {
+            let asked = cluster::ConfirmRestoreRequest::default();
+            told(cluster.preview_restore(by!(asked)).await)
+        }
+        Action::ListJoinTokens => {
+            let asked = cluster::ListJoinTokensRequest::default();
+            told(cluster.list_join_tokens(by!(asked)).await)
+        }
+        Action::RevokeJoinToken => {
+            let asked = cluster::RevokeJoinTokenRequest {
+                token_sha256: vec![0x5a; 32],
+            };
+            told(cluster.revoke_join_token(by!(asked)).await)
         }
         Action::ListExpiring => {
             let asked = cluster::ListExpiringRequest::default();
@@ -661,7 +684,7 @@ async fn ask_of_approvals(
             let asked = exchanges::CreateDelegationRequest {
                 program: spiffe_id_text(&format!("/{OTHERS}/web")),
                 audience: "https://api.example.org".to_owned(),
-                until_ms: 0,
+                ..Default::default()
             };
             told!(exchange.create_delegation(asked))
         }
@@ -969,4 +992,36 @@ async fn lists_come_in_pages() {
         }
     }
     assert_eq!(seen, [1, 2, 0xff].map(id_from_byte));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_sees_only_its_own_part_of_the_paths_to_an_identity() {
+    let world = World::new().await;
+    let intruder = entry("x", "/umbrella/node", "/acme/node", &["unix:uid:2"]);
+    create(&world.server, vec![intruder]).await;
+    let service = ClusterService::from(&world.server.context);
+    let explain = async |operator| {
+        let id = "spiffe://example.org/acme/web".to_owned();
+        let target = Some(cluster::explain_access_request::Target::SpiffeId(id));
+        let request = world.by(operator, cluster::ExplainAccessRequest { target });
+        service.explain_access(request).await.unwrap().into_inner()
+    };
+    let kinds = |response: &cluster::ExplainAccessResponse| {
+        let steps = |path: &cluster::AccessPath| {
+            Vec::from_iter(path.steps.iter().map(|step| step.kind.clone())).join(" ")
+        };
+        Vec::from_iter(response.paths.iter().map(steps))
+    };
+    let all = explain(AUDITOR).await;
+    assert_eq!(
+        kinds(&all),
+        ["agent node-alias entry", "agent node-alias entry entry"]
+    );
+    assert!(!all.incomplete);
+    let own = explain(ACME).await;
+    assert_eq!(kinds(&own), ["agent node-alias entry", "hidden entry"]);
+    assert!(
+        own.incomplete && !format!("{own:?}").contains(OTHERS),
+        "{own:?}"
+    );
 }

@@ -45,6 +45,8 @@ pub struct MatchingEntry {
     svid_serial: String,
     pub svid_not_after: Option<String>,
     pub problem: String,
+    /// Whether the agent waits for a workload's first request before it obtains an SVID.
+    pub issued_on_first_use: bool,
     /// The selectors that a process must match.
     pub(super) selectors: Vec<String>,
     /// Why no process receives the identity, regardless of its selectors.
@@ -120,6 +122,7 @@ impl MatchingEntry {
     fn line(&self) -> String {
         let svid = match &self.svid_not_after {
             Some(until) => format!("until {until}"),
+            None if self.issued_on_first_use => "SVID issued on first use".to_owned(),
             None => "no SVID".to_owned(),
         };
         format!("{}  entry {}  {svid}", self.spiffe_id, self.entry_id)
@@ -238,6 +241,7 @@ impl Explanation {
                     svid_not_after: (found.svid_not_after_ms > 0)
                         .then(|| format_unix_millis(found.svid_not_after_ms)),
                     problem: found.svid_problem.clone(),
+                    issued_on_first_use: found.issued_on_first_use,
                 }
             })
             .collect();
@@ -386,6 +390,7 @@ impl Explanation {
                 lines(&self.matches, |m| {
                     let svid = match &m.svid_not_after {
                         Some(until) => format!("SVID {} until {until}", m.svid_serial),
+                        None if m.issued_on_first_use => "SVID issued on first use".to_owned(),
                         None if m.problem.is_empty() => "no SVID yet".to_owned(),
                         None => format!("no SVID: {}", m.problem),
                     };

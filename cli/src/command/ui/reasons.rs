@@ -118,6 +118,7 @@ fn tables(found: &Explanation) -> Vec<Table> {
         let state = match (&one.withheld, one.problem.as_str(), &one.svid_not_after) {
             (Some(why), _, _) => Cell::from(why.as_str()).needs_attention_if(true),
             (None, "", Some(until)) => Cell::from(format!("SVID until {until}")),
+            (None, "", None) if one.issued_on_first_use => Cell::from("SVID issued on first use"),
             (None, "", None) => Cell::from("no SVID yet").needs_attention_if(true),
             (None, problem, _) => {
                 Cell::from(format!("no SVID: {problem}")).needs_attention_if(true)

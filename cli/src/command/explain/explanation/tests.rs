@@ -149,3 +149,23 @@ fn an_entry_that_expired_or_is_for_stores_is_given_to_nobody() {
         assert!(verdict.contains(expected), "{verdict}");
     }
 }
+
+#[test]
+fn an_unused_shared_entry_is_not_reported_as_missing_its_svid() {
+    let found = agent::Match {
+        entry: Some(state::Entry::default()),
+        issued_on_first_use: true,
+        ..agent::Match::default()
+    };
+    let response = agent::ExplainResponse {
+        matches: vec![found],
+        ..agent::ExplainResponse::default()
+    };
+    let mut explanation = Explanation::default();
+    explanation.merge_agent_response(&response, Timestamp::UNIX_EPOCH);
+    for fields in [explanation.summary_fields(), explanation.fields()] {
+        let text = format!("{fields:?}");
+        assert!(text.contains("on first use"), "{text}");
+        assert!(!text.contains("no SVID"), "{text}");
+    }
+}
