@@ -19,6 +19,9 @@ use chaos_tests::real_processes::python::PythonEnvironment;
 use chaos_tests::real_processes::spire::{SpireAgent, SpireServer, build_go_program};
 use chaos_tests::real_processes::{free_address, wait};
 
+#[path = "federated_clients/go_parser.rs"]
+mod go_parser;
+
 const PATIENCE: Duration = Duration::from_secs(90);
 const OURS: &str = "ours.test";
 const PARTNER: &str = "partner.test";

@@ -5,6 +5,7 @@
 //! only against the bundle of its own trust domain.
 
 pub mod document;
+pub mod portable;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

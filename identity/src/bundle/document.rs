@@ -60,11 +60,13 @@ pub enum DocumentError {
 }
 
 /// A key that was skipped during parsing.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("keys[{index}] of the bundle is unusable")]
 pub struct SkippedKey {
     /// Its zero-based index in `keys`.
     pub index: usize,
     /// Why the key was skipped.
+    #[source]
     pub reason: SkipReason,
 }
 

@@ -9,6 +9,7 @@ pub mod authority;
 pub mod certificate;
 pub mod csr;
 pub mod peer_certificate;
+pub mod portability;
 pub mod prepare;
 mod profile;
 pub mod serial;
