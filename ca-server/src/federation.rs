@@ -6,9 +6,11 @@
 
 pub mod configured;
 pub mod endpoint;
+mod endpoint_svid;
 #[cfg(test)]
 pub(crate) mod fake_endpoint;
 pub mod fetch;
 pub mod invitation;
+mod pollers;
 pub mod refresh;
 pub mod settings;

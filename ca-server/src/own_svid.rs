@@ -1,25 +1,40 @@
-//! This server's current SVID for `spiffe://<trust domain>/spire/server`, renewed by `app::own_svid_renewal`.
+//! This server's SVIDs for `spiffe://<trust domain>/spire/server`, renewed by `app::own_svid_renewal`.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::X509Svid;
 use mintmark_identity::tls::SvidSource;
 
-/// The SVID that the API listener presents.
+/// The latest SVID from each authority, oldest first. The API listener presents the newest.
 #[derive(Debug, Clone, Default)]
-pub struct OwnSvid(Arc<RwLock<Option<Arc<X509Svid>>>>);
+pub struct OwnSvid(Arc<RwLock<Vec<IssuedSvid>>>);
+
+/// An SVID and the authority that signed it.
+#[derive(Debug, Clone)]
+pub(crate) struct IssuedSvid {
+    pub(crate) svid: Arc<X509Svid>,
+    pub(crate) authority_id: String,
+}
 
 impl SvidSource for OwnSvid {
     fn svid(&self) -> Option<Arc<X509Svid>> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.last().map(|issued| Arc::clone(&issued.svid))
     }
 }
 
 impl OwnSvid {
-    pub(crate) fn set(&self, svid: X509Svid) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(svid));
+    pub(crate) fn set(&self, svid: X509Svid, authority_id: String, now: Timestamp) {
+        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|old| old.authority_id != authority_id && now < old.svid.validity().not_after);
+        let svid = Arc::new(svid);
+        all.push(IssuedSvid { svid, authority_id });
+    }
+
+    /// Returns the latest SVID from each authority, oldest first.
+    pub(crate) fn by_authority(&self) -> Vec<IssuedSvid> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.clone()
     }
 }

@@ -31,6 +31,9 @@ use mintmark_workload_api::{Peers, X509Source};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+#[path = "spire/federation.rs"]
+mod federation;
+
 /// Enough for whatever has to happen, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 /// How long traffic goes on after each step.

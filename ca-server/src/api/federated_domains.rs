@@ -7,9 +7,10 @@ use mintmark_proto::convert::ids::parse_trust_domain;
 use mintmark_proto::mintmark::raft::v1::{Actor, PutFederation, RemoveFederation, command};
 use mintmark_proto::spire::types;
 
+use crate::federation::refresh::warn_about_dropped_keys;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FEDERATED_DOMAINS_MAX, FORMAT_WITHDRAWALS, State};
+use crate::state::{FEDERATED_DOMAINS_MAX, State};
 
 /// Returns the status of a successful batch item.
 pub(super) fn ok_status() -> types::Status {
@@ -62,9 +63,20 @@ pub(super) async fn save_federation(
     actor: &Actor,
     federation: PutFederation,
 ) -> Result<(), ApiError> {
-    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+    let domain = TrustDomain::parse(&federation.trust_domain).ok();
+    let domain = domain.filter(|_| !federation.bundle.is_empty());
     let body = command::Body::PutFederation(federation);
-    guard.propose(actor.clone(), body, None).await.map(drop)
+    guard.propose(actor.clone(), body, None).await?;
+    let stored = |state: &State| {
+        state
+            .federated_domain(domain.as_ref()?)?
+            .stored_bundle()
+            .cloned()
+    };
+    if let Some(bundle) = guard.consensus.read(stored) {
+        warn_about_dropped_keys(&bundle, &[]);
+    }
+    Ok(())
 }
 
 /// Removes a federation relationship.
@@ -74,7 +86,6 @@ pub(super) async fn remove_federation(
     domain: &TrustDomain,
     only_if_unused: bool,
 ) -> Result<(), ApiError> {
-    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
     let body = command::Body::RemoveFederation(RemoveFederation {
         trust_domain: domain.to_string(),
         only_unused: only_if_unused,

@@ -1,10 +1,7 @@
-//! Renews this server's API identity.
+//! Renews this server's own SVID.
 //!
-//! Always: it is issued through the log like any other SVID, verified by the bundle before it is shown,
-//! and renewed at a time that is drawn once, or as soon as another authority signs; while renewal fails, the old one stays
-//! as long as it is valid.
-//!
-//! Not here: issuing (`issuance`).
+//! It is issued through the log like any other SVID, and renewed at a randomized time or as soon as another authority
+//! becomes active. While renewal fails, the server keeps presenting the old SVID.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -27,14 +24,13 @@ use super::identity_files::PeerKey;
 use crate::own_svid::OwnSvid;
 use crate::server_context::ServerContext;
 
-/// How often the job looks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// First and longest pause after a failure. While the next authority is on its way nothing can be issued;
-/// once it signs, agents may soon not believe the last one.
+/// Backoff limits, kept short. Nothing can be issued until the next authority is active, and agents may stop trusting
+/// the previous one soon after.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), CHECK_INTERVAL);
 
-/// The bundle of our own trust domain, as it stands in the state now. Handshakes go by it, which lets nobody in: who
-/// comes with an SVID of a revoked authority has to hear why that does not count. `request::caller` decides.
+/// The trust domain's current bundle, used for TLS handshakes. A handshake grants no access: a caller with an SVID from
+/// a revoked authority must get far enough to be told why it is rejected. `request::caller` authenticates.
 #[derive(Debug)]
 pub struct CurrentBundle {
     consensus: Consensus,
@@ -42,7 +38,6 @@ pub struct CurrentBundle {
 }
 
 impl CurrentBundle {
-    /// Follows this consensus.
     #[must_use]
     pub fn new(consensus: Consensus) -> Self {
         Self {
@@ -70,7 +65,7 @@ impl BundleSource for CurrentBundle {
     }
 }
 
-/// Keeps the identity fresh until the server ends. `gate` opens with the first one.
+/// Keeps the SVID renewed until shutdown, and completes `pending_condition` with the first one.
 pub async fn keep_own_svid_fresh(
     context: ServerContext,
     own_svid: OwnSvid,
@@ -87,8 +82,8 @@ pub async fn keep_own_svid_fresh(
     );
     while schedule.next().await {
         let now = context.host.clock.now();
-        // Clients that know only the active authority, or the root above it, have to reach this server too. And
-        // nobody trusts a tainted one for long.
+        // Clients that know only the active authority, or its root, must also be able to reach this server, and a
+        // tainted authority will soon be distrusted.
         let is_current = context.consensus.read(|state| {
             let signing = state.active_authority(AuthorityKind::X509);
             let issuer = state.authority(&issued_by);
@@ -102,11 +97,11 @@ pub async fn keep_own_svid_fresh(
             Ok((svid, authority)) => {
                 let draw = draw_u64(context.host.entropy.as_ref());
                 due = Some(renewal_time(svid.validity(), draw));
-                issued_by = authority;
+                issued_by.clone_from(&authority);
                 context
                     .metrics
                     .set_own_svid_expiry(svid.validity().not_after.unix_secs());
-                own_svid.set(svid);
+                own_svid.set(svid, authority, now);
                 backoff.reset();
                 if let Some(gate) = gate.take() {
                     gate.complete();

@@ -14,6 +14,8 @@ use mintmark_proto::mintmark::raft::v1::{Actor, PutFederation, Refusal, command}
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
+use super::fetch::describe_skipped_keys;
+use super::refresh::warn_about_dropped_keys;
 use super::settings::ConfiguredDomain;
 use crate::server_context::ServerContext;
 use crate::state::{FORMAT_WITHDRAWALS, State};
@@ -110,7 +112,9 @@ fn read_bundle(
     let named = |problem: &dyn std::fmt::Display| format!("{}: {problem}", path.display());
     let content = disk.read(path).map_err(|error| named(&error))?;
     let text = text::decode_text(&content).map_err(|error| named(&error))?;
-    let bundle = parse_bundle(trust_domain, &text).map_err(|problem| named(&problem))?;
+    let parsed = parse_bundle_with_skipped_keys(trust_domain, &text);
+    let (bundle, skipped_keys) = parsed.map_err(|problem| named(&problem))?;
+    warn_about_dropped_keys(&bundle, &skipped_keys);
     Ok(Arc::new(bundle))
 }
 
@@ -119,13 +123,24 @@ fn read_bundle(
 /// # Errors
 /// If the text is in neither format, or has no usable keys.
 pub fn parse_bundle(trust_domain: &TrustDomain, text: &str) -> Result<Bundle, String> {
+    parse_bundle_with_skipped_keys(trust_domain, text).map(|(bundle, _)| bundle)
+}
+
+/// Like [`parse_bundle`], and also describes the keys of a document that are not in the bundle.
+///
+/// # Errors
+/// If the text is in neither format, or has no usable keys.
+pub fn parse_bundle_with_skipped_keys(
+    trust_domain: &TrustDomain,
+    text: &str,
+) -> Result<(Bundle, Vec<String>), String> {
     if text.trim_start().starts_with('{') {
         let read = Bundle::from_document(trust_domain, text.as_bytes());
         let (bundle, skipped) = read.map_err(|error| error.to_string())?;
         return match (bundle.is_empty(), skipped.first()) {
             (true, Some(key)) => Err(format!("no key in it can be used: {}", key.reason)),
             (true, None) => Err("it has no keys".to_owned()),
-            _ => Ok(bundle),
+            _ => Ok((bundle, describe_skipped_keys(&skipped))),
         };
     }
     let certificates = pem::parse_certificates(text.as_bytes()).map_err(|e| e.to_string())?;
@@ -137,7 +152,7 @@ pub fn parse_bundle(trust_domain: &TrustDomain, text: &str) -> Result<Bundle, St
         let anchor = BundleCertificate::parse(&certificate);
         bundle.x509.push(anchor.map_err(|error| error.to_string())?);
     }
-    Ok(bundle)
+    Ok((bundle, Vec::new()))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! It serves the latest bundle and does not request a client certificate. A server that may be stale responds with 503
 //! instead of an old bundle.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -12,10 +13,14 @@ use http::{Method, StatusCode, header};
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::{TlsConfigError, public_server_config, server_certificate_resolver};
-use mintmark_runtime::http::HttpServer;
 use mintmark_runtime::http::address::WebAddress;
+use mintmark_runtime::http::{ConnectionInfo, HttpServer};
+use mintmark_runtime::network::ConnectionPeer;
 use rustls::server::ResolvesServerCert;
+use tokio::sync::mpsc;
 
+use super::endpoint_svid::EndpointSvid;
+use super::pollers::spawn_poll_recorder;
 use super::settings::BundleEndpointConfig;
 use crate::config::Config;
 use crate::job_failures::ServerJob;
@@ -33,7 +38,11 @@ pub fn start_bundle_endpoint(
     url: &EndpointUrl,
 ) -> Result<HttpServer, TlsConfigError> {
     let certificate: Arc<dyn ResolvesServerCert> = match &bundle_endpoint.certificate {
-        None => server_certificate_resolver(Arc::new(context.own_svid.clone())),
+        None => server_certificate_resolver(Arc::new(EndpointSvid {
+            own_svid: context.own_svid.clone(),
+            consensus: context.consensus.clone(),
+            clock: Arc::clone(&context.host.clock),
+        })),
         Some(files) => {
             let host = url.as_str().parse::<WebAddress>();
             let host = host.map(|address| address.host_and_port().host().to_owned());
@@ -47,9 +56,10 @@ pub fn start_bundle_endpoint(
     };
     let tls = public_server_config(Arc::clone(&context.host.clock), certificate)?;
     let tls = Arc::new(tls);
+    let polls = spawn_poll_recorder(context);
     Ok(HttpServer {
         tls: Some(Arc::new(move || Arc::clone(&tls))),
-        ..HttpServer::new(router(context.guard.clone(), url))
+        ..HttpServer::new(router(context.guard.clone(), polls, url))
     })
 }
 
@@ -69,7 +79,7 @@ pub fn describe_endpoint(config: &Config, address: Option<&str>) -> Option<Bundl
 }
 
 /// Serves the bundle at both `/` and the URL's path, since a reverse proxy may or may not strip the path.
-fn router(guard: RequestGuard, url: &EndpointUrl) -> Router {
+fn router(guard: RequestGuard, polls: mpsc::Sender<IpAddr>, url: &EndpointUrl) -> Router {
     let path = url.as_str().parse::<WebAddress>();
     let path = path.map(|address| address.path().split('?').next().unwrap_or("/").to_owned());
     let path = path.unwrap_or_else(|_| "/".to_owned());
@@ -77,13 +87,28 @@ fn router(guard: RequestGuard, url: &EndpointUrl) -> Router {
         let is_here = ["/", &path].contains(&request.uri().path());
         match *request.method() {
             _ if !is_here => StatusCode::NOT_FOUND.into_response(),
-            Method::GET | Method::HEAD => show(&guard),
+            Method::GET => {
+                if let Some(address) = client_address(&request) {
+                    // If the queue is full, the cluster is about to learn that it has pollers anyway.
+                    let _ = polls.try_send(address);
+                }
+                show(&guard)
+            }
+            // Health checks use this, so it does not count as a poll.
+            Method::HEAD => show(&guard),
             _ => {
                 let allowed = [(header::ALLOW, "GET, HEAD")];
                 (StatusCode::METHOD_NOT_ALLOWED, allowed).into_response()
             }
         }
     })
+}
+
+fn client_address(request: &Request) -> Option<IpAddr> {
+    match &request.extensions().get::<ConnectionInfo>()?.peer {
+        ConnectionPeer::Tcp(address) => Some(address.ip().to_canonical()),
+        ConnectionPeer::Unix(_) => None,
+    }
 }
 
 fn show(guard: &RequestGuard) -> Response {

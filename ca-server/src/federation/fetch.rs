@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, header};
-use mintmark_identity::bundle::document::DocumentError;
+use mintmark_identity::bundle::document::{DocumentError, SkippedKey};
 use mintmark_identity::bundle::{Bundle, BundleSet};
 use mintmark_identity::federation::{
     BundleEndpoint, EndpointProfile, EndpointUrl, EndpointUrlError,
@@ -19,6 +19,7 @@ use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::dial::DialTarget;
+use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::client::{HttpClient, HttpError};
@@ -29,7 +30,7 @@ use rustls::ClientConfig;
 use thiserror::Error;
 
 use super::settings::FetchSettings;
-use crate::state::FEDERATED_BUNDLE_BYTES_MAX;
+use crate::state::{FEDERATED_BUNDLE_BYTES_MAX, limit_skipped_keys};
 
 /// Timeout per server, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,8 +51,8 @@ pub enum FetchError {
     },
     /// There is no bundle with which to authenticate the endpoint.
     #[error(
-        "there is no bundle of {0} yet, by which its endpoint shows who it is: paste a new line of `mintmark federation \
-         invite`, or name a file with `mintmark federation accept --bundle FILE`"
+        "there is no bundle of {0} to authenticate its endpoint with: run `mintmark federation accept` with a new \
+         `--invitation FILE`, or with `--bundle FILE`"
     )]
     NoBundle(TrustDomain),
     /// The request failed, or the server could not be authenticated.
@@ -87,6 +88,8 @@ pub enum FetchError {
 #[derive(Debug)]
 pub struct FetchedBundle {
     pub bundle: Bundle,
+    /// The keys of the document that are not in `bundle`, each with the reason.
+    pub skipped_keys: Vec<String>,
     /// The redirect targets, in order.
     pub redirects: Vec<EndpointUrl>,
 }
@@ -116,8 +119,12 @@ impl BundleFetcher {
         loop {
             let answer = self.ask(endpoint, &url, &tls).await?;
             let Some(location) = location(&answer) else {
-                let bundle = read_bundle(trust_domain, &url, &answer)?;
-                return Ok(FetchedBundle { bundle, redirects });
+                let (bundle, skipped) = read_bundle(trust_domain, &url, &answer)?;
+                return Ok(FetchedBundle {
+                    bundle,
+                    skipped_keys: describe_skipped_keys(&skipped),
+                    redirects,
+                });
             };
             if !self.settings.allows_redirects {
                 return Err(FetchError::RedirectForbidden(url));
@@ -225,20 +232,23 @@ fn read_bundle(
     trust_domain: &TrustDomain,
     url: &EndpointUrl,
     answer: &Response<Bytes>,
-) -> Result<Bundle, FetchError> {
+) -> Result<(Bundle, Vec<SkippedKey>), FetchError> {
     let (url, status) = (url.clone(), answer.status());
     if status != http::StatusCode::OK {
         return Err(FetchError::Status { url, status });
     }
-    match Bundle::from_document(trust_domain, answer.body()) {
-        Ok((bundle, skipped)) => {
-            for key in skipped {
-                tracing::debug!(%trust_domain, ?key, "a key of a bundle is not understood");
-            }
-            Ok(bundle)
-        }
-        Err(source) => Err(FetchError::Document { url, source }),
-    }
+    Bundle::from_document(trust_domain, answer.body())
+        .map_err(|source| FetchError::Document { url, source })
+}
+
+/// Describes the first few skipped keys of a document, each with the reason.
+#[must_use]
+pub fn describe_skipped_keys(skipped: &[SkippedKey]) -> Vec<String> {
+    let described: Vec<_> = skipped
+        .iter()
+        .map(|key| describe_with_causes(key))
+        .collect();
+    limit_skipped_keys(&described)
 }
 
 #[cfg(test)]

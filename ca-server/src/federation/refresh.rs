@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::fetch::{BundleFetcher, FetchError, FetchedBundle};
-use crate::state::State;
+use crate::state::{FORMAT_GUARDS, State, limit_skipped_keys};
 
 /// How often to check whether a fetch is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +45,8 @@ pub enum RefreshError {
     Fetch(#[from] FetchError),
     /// The fetched bundle is older than the stored one.
     #[error(
-        "the endpoint offers an older bundle than there was before: number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
-         began again with a new cluster, federate with it again: `mintmark federation accept`"
+        "the endpoint serves an older bundle: sequence number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
+         rebuilt its cluster, run `mintmark federation accept` with a new invitation"
     )]
     SequenceRollback {
         trust_domain: TrustDomain,
@@ -56,6 +56,20 @@ pub enum RefreshError {
     /// The bundle could not be stored.
     #[error("the bundle was fetched, and not accepted: {0}")]
     NotRecorded(String),
+}
+
+/// Returns true if a recorded problem means that retries fail until an operator supplies a new bundle or CA.
+///
+/// The state stores problems as text, also those from servers of earlier releases.
+#[must_use]
+pub fn is_trust_problem(problem: &str) -> bool {
+    const MARKERS: [&str; 4] = [
+        "UnknownIssuer",
+        "BadSignature",
+        "an older bundle",
+        "there is no bundle of",
+    ];
+    MARKERS.iter().any(|marker| problem.contains(marker))
 }
 
 /// The inputs of one fetch, copied out of the state.
@@ -68,6 +82,8 @@ struct FetchTarget {
     endpoint_trust_bundle: Option<Arc<Bundle>>,
     fetched_at: Timestamp,
     problem: String,
+    /// The recorded skipped keys, or `None` if the cluster's format cannot record them.
+    skipped_keys: Option<Vec<String>>,
 }
 
 impl FetchTarget {
@@ -78,17 +94,19 @@ impl FetchTarget {
                 .endpoint_domain()
                 .and_then(|domain| match state.trust_domain() == Some(domain) {
                     true => state.trust_bundle(),
-                    false => state.federated_bundle(domain).cloned(),
+                    false => state.federated_domain(domain)?.stored_bundle().cloned(),
                 });
         let record = known.record();
         Some(Self {
             trust_domain: trust_domain.clone(),
             endpoint: known.endpoint()?.clone(),
             revision: state.federation_revision(known),
-            known: known.bundle().cloned(),
+            known: known.stored_bundle().cloned(),
             endpoint_trust_bundle,
             fetched_at: Timestamp::from_unix_millis(record.fetched_at_ms),
             problem: record.problem.clone(),
+            skipped_keys: (state.format_version() >= FORMAT_GUARDS)
+                .then(|| record.skipped_keys.clone()),
         })
     }
 }
@@ -133,13 +151,20 @@ impl BundleRefresher {
         target: &FetchTarget,
         fetched: &FetchedBundle,
     ) -> Result<(), RefreshError> {
-        let bundle = &fetched.bundle;
         let trust_domain = &target.trust_domain;
         let known = target.known.as_deref();
+        let stored_sequence = known.and_then(|known| known.sequence);
+        // An unnumbered bundle inherits the highest number so far. Otherwise any older bundle could follow it.
+        let bundle = &Bundle {
+            sequence: fetched.bundle.sequence.or(stored_sequence),
+            ..fetched.bundle.clone()
+        };
+        let recorded_keys = target.skipped_keys.as_ref();
+        let skips_other_keys = recorded_keys.is_some_and(|keys| *keys != fetched.skipped_keys);
         let document = match BundleFreshness::compare(known, bundle) {
             BundleFreshness::Same => {
                 let age = self.fetcher.host.clock.now().since(target.fetched_at);
-                if target.problem.is_empty() && age < RECORD_PERIOD {
+                if target.problem.is_empty() && !skips_other_keys && age < RECORD_PERIOD {
                     return Ok(());
                 }
                 Vec::new()
@@ -147,25 +172,29 @@ impl BundleRefresher {
             BundleFreshness::Older => {
                 return Err(RefreshError::SequenceRollback {
                     trust_domain: trust_domain.clone(),
-                    stored_sequence: known.and_then(|known| known.sequence).unwrap_or_default(),
+                    stored_sequence: stored_sequence.unwrap_or_default(),
                     fetched_sequence: bundle.sequence.unwrap_or_default(),
                 });
             }
             freshness => {
                 if freshness == BundleFreshness::ChangedWithSameSequence {
-                    tracing::warn!(%trust_domain, "the bundle has changed, and not its number, as it should");
+                    tracing::warn!(%trust_domain, "the bundle changed without a new sequence number");
                 }
                 self.warn_about(bundle);
                 bundle.to_document()
             }
         };
         let is_new = !document.is_empty();
+        if is_new || skips_other_keys {
+            warn_about_dropped_keys(bundle, &fetched.skipped_keys);
+        }
         let recorded = self
             .record(RecordBundleFetch {
                 trust_domain: trust_domain.to_string(),
                 revision: target.revision,
                 bundle: document,
                 redirects: fetched.redirects.iter().map(ToString::to_string).collect(),
+                skipped_keys: recorded_keys.map_or_else(Vec::new, |_| fetched.skipped_keys.clone()),
                 ..RecordBundleFetch::default()
             })
             .await;
@@ -287,6 +316,16 @@ impl BundleRefresher {
             .iter()
             .filter(|(_, plan)| plan.next.is_some_and(|next| next <= now));
         due.map(|(domain, _)| domain.clone()).collect()
+    }
+}
+
+/// Logs the keys of a partner that workloads will not receive.
+pub(crate) fn warn_about_dropped_keys(bundle: &Bundle, skipped_keys: &[String]) {
+    let unportable = bundle.clone().remove_unportable_keys();
+    let unportable: Vec<_> = unportable.iter().map(ToString::to_string).collect();
+    for key in skipped_keys.iter().chain(&limit_skipped_keys(&unportable)) {
+        let trust_domain = &bundle.trust_domain;
+        tracing::warn!(%trust_domain, key, "a key of a federated bundle is not served to workloads");
     }
 }
 

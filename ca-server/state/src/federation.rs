@@ -445,7 +445,8 @@ impl State {
             let stored = known.stored_bundle().map(Arc::as_ref);
             let freshness = BundleFreshness::compare(stored, &bundle.stored);
             // The proposer gives an unnumbered bundle the stored number, so one without a number lost a race.
-            if freshness == BundleFreshness::Older || has_guards && known.supersedes(&bundle.stored) {
+            if freshness == BundleFreshness::Older || has_guards && known.supersedes(&bundle.stored)
+            {
                 return Err(overtaken("a newer bundle is known"));
             }
             let size = body.bundle.len();
@@ -482,7 +483,7 @@ fn federation_leaf(
         },
         redirects: redirects.to_vec(),
         authority_hashes: match &domain.bundle {
-            Some(bundle) if format >= super::format::FORMAT_GUARDS => authority_hashes(bundle),
+            Some(bundle) if format >= FORMAT_GUARDS => authority_hashes(&bundle.stored),
             _ => Vec::new(),
         },
     };

@@ -89,14 +89,27 @@ impl State {
             0
         };
         let silent = waiting.iter().filter(|party| party.until.is_some()).count();
+        let partners_ready = scene
+            .successor
+            .filter(|_| {
+                matches!(
+                    scene.phase,
+                    ReplacementPhase::Prepare | ReplacementPhase::Activate
+                )
+            })
+            .and_then(|next| self.earliest_activation_for_partners(next, now))
+            .filter(|ready| now < *ready);
         let expected_completion = match scene.phase {
             ReplacementPhase::Done => Timestamp::from_unix_millis(replacement.ended_at_ms),
             ReplacementPhase::Taint => self.withdrawn_by(&scene, &waiting, now),
             ReplacementPhase::Prepare | ReplacementPhase::Activate => self
                 .active_by(&scene, &waiting, now)
+                .max(partners_ready.unwrap_or(now))
                 .saturating_add(self.withdrawal_takes(replacement, kind)),
         };
+        let partners = partners_ready.map(|_| "federation partners".to_owned());
         let names = waiting.into_iter().map(|party| party.name);
+        let names = partners.into_iter().chain(names);
         AuthorityKindProgress {
             kind,
             phase: scene.phase,

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::rotation::{
-    DueAuthorityStep, SuccessorStatus, activation_forced_at, due_authority_step,
+    DueAuthorityStep, SuccessorStatus, activation_allowed_at, activation_forced_at,
+    due_authority_step,
 };
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
@@ -134,7 +135,10 @@ fn plan_kind(
     let hybrid = kind == AuthorityKind::X509 && settings.pq() == PqMode::Hybrid;
     // A removed server may have kept the keys that it received before it left, so they are replaced.
     let is_outdated = |authority: &Authority| {
-        let is_known = state.may_authority_key_be_exposed(authority);
+        // A restored successor may be the only authority that partners still trust, so it signs before it is replaced.
+        let is_needed_by_partners =
+            is_on_its_way(authority) && state.was_fetched_before_restore(authority, now);
+        let is_known = state.may_authority_key_be_exposed(authority) && !is_needed_by_partners;
         authority.hybrid != hybrid
             || is_known
             || has_outdated_jwt_key_type(settings, authority)
@@ -290,6 +294,21 @@ fn plan_published(
         .earliest_activation_for_pods(next, now)
         .is_some_and(|end| now < end)
     {
+        return None;
+    }
+    // So must federation partners, which poll for it.
+    if state
+        .earliest_activation_for_partners(next, now)
+        .is_some_and(|end| now < end)
+    {
+        return None;
+    }
+    // A successor is published for hours and this runs after every change, so visit the agents only when it matters.
+    let is_early = |active: &Authority| {
+        now < activation_allowed_at(authority_validity(active))
+            && !state.may_authority_key_be_exposed(active)
+    };
+    if !is_to_go && active.is_some_and(is_early) {
         return None;
     }
     let missing = missing_acknowledgements(state, &next.id, now);

@@ -27,6 +27,22 @@ pub struct ListDomainsResponse {
     pub domains: ::prost::alloc::vec::Vec<Domain>,
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// absent: an older release
+    #[prost(message, optional, tag = "3")]
+    pub own_bundle: ::core::option::Option<OwnBundle>,
+}
+/// How partners receive this cluster's bundle.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OwnBundle {
+    #[prost(message, repeated, tag = "1")]
+    pub pollers: ::prost::alloc::vec::Vec<super::super::state::v1::BundlePoller>,
+    /// how long a new authority is published before it signs; 0: no partner polls
+    #[prost(uint64, tag = "2")]
+    pub activation_delay_seconds: u64,
+    /// Partners can authenticate the endpoint whichever authority is active: it has a Web PKI certificate, or the bundle
+    /// contains an upstream root.
+    #[prost(bool, tag = "3")]
+    pub has_stable_anchor: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveDomainRequest {
@@ -67,6 +83,9 @@ pub struct Domain {
     /// that federate with it
     #[prost(uint64, tag = "11")]
     pub entries: u64,
+    /// keys of its bundle that workloads do not receive, each with the reason
+    #[prost(string, repeated, tag = "12")]
+    pub dropped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Generated client implementations.
 #[cfg(feature = "services")]

@@ -201,7 +201,7 @@ async fn a_redirect_to_no_endpoint_or_in_circles_is_an_error() {
     ] {
         endpoint.behaviour().location = location.map(str::to_owned);
         let error = world.fetch(FIRST, false).await.unwrap_err();
-        let error = mintmark_runtime::error_text::describe_with_causes(&error);
+        let error = describe_with_causes(&error);
         assert!(error.contains(is_error), "{location:?}: {error}");
     }
     world.settings.allows_redirects = false;
@@ -238,7 +238,7 @@ async fn only_an_operator_leads_into_a_private_network() {
     let private = "127.0.0.1";
     let within = world.serve_both(private, false).await;
     let refused = world.fetch(private, false).await.unwrap_err();
-    let refused = mintmark_runtime::error_text::describe_with_causes(&refused);
+    let refused = describe_with_causes(&refused);
     assert!(refused.contains("private network"), "{refused}");
     world.settings.allows_private_addresses = true;
     assert!(world.fetch(private, false).await.is_ok());

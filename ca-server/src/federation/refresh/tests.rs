@@ -115,6 +115,7 @@ async fn fed_04_05_54_55_an_endpoint_is_asked_as_often_as_its_bundle_wants_and_n
     let (sequence, problem) = world.known();
     assert_eq!(sequence, Some(2), "the last bundle stays");
     assert!(problem.contains("500"), "{problem}");
+    assert!(!is_trust_problem(&problem));
 
     world.endpoint.behaviour().status = 200;
     world.offer(&world.authority, 3);
@@ -147,6 +148,8 @@ async fn fed_47_the_last_bundle_says_who_the_endpoint_is() {
         matches!(refused, Err(RefreshError::Fetch(_))),
         "{refused:?}"
     );
+    let (_, problem) = world.known();
+    assert!(is_trust_problem(&problem), "{problem}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,6 +170,52 @@ async fn an_older_bundle_is_refused_and_an_operator_hears_of_it() {
     let (sequence, problem) = world.known();
     assert_eq!(sequence, Some(7));
     assert!(problem.contains("mintmark federation accept"), "{problem}");
+    assert!(is_trust_problem(&problem));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bundle_without_a_number_does_not_open_the_way_for_an_older_one() {
+    let world = Box::pin(World::new()).await;
+    world.offer(&world.authority, 10);
+    world.refresh().await.unwrap();
+    let mut unnumbered = world.authority.bundle(PARTNER_TRUST_DOMAIN, 0);
+    unnumbered.sequence = None;
+    unnumbered
+        .x509
+        .extend(FakeAuthority::new().bundle(PARTNER_TRUST_DOMAIN, 0).x509);
+    world.endpoint.behaviour().body = unnumbered.to_document();
+    world.refresh().await.unwrap();
+    world.offer(&world.authority, 5);
+    world.refresh().await.unwrap_err();
+    let stored = |state: &State| state.federated_bundle(&unnumbered.trust_domain).cloned();
+    let stored = world.server.context.consensus.read(stored).unwrap();
+    assert_eq!(
+        (stored.sequence, &stored.x509),
+        (Some(10), &unnumbered.x509)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipped_keys_are_reported_for_as_long_as_the_endpoint_serves_them() {
+    let world = Box::pin(World::new()).await;
+    world.refresh().await.unwrap();
+    let dropped = || {
+        world.server.context.consensus.read(|state| {
+            let domains = state.federated_domains();
+            domains
+                .flat_map(|one| one.dropped_keys().cloned())
+                .collect::<Vec<_>>()
+        })
+    };
+    let clean = String::from_utf8(world.endpoint.behaviour().body.clone()).unwrap();
+    let with_unknown_key = clean.replacen('[', r#"[{"use":"sig"},"#, 1);
+    world.endpoint.behaviour().body = with_unknown_key.into_bytes();
+    world.refresh().await.unwrap();
+    let reason = "keys[0] of the bundle is unusable: use is missing, unknown or out of place";
+    assert_eq!(dropped(), [reason]);
+    world.endpoint.behaviour().body = clean.into_bytes();
+    world.refresh().await.unwrap();
+    assert!(dropped().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -99,10 +99,70 @@ fn fed_06_07_08_54_the_newest_bundle_is_kept() {
     assert_eq!(sequence(&cluster.state), Some(6), "nobody goes back");
 
     let unnumbered = fetched(&cluster, bundle(None, 2));
-    cluster.accept(server_actor(1), unnumbered);
-    assert_eq!(sequence(&cluster.state), None, "the last one counts");
+    cluster.refuse(server_actor(1), unnumbered, Refusal::Stale);
+    assert_eq!(
+        sequence(&cluster.state),
+        Some(6),
+        "the number is never lost"
+    );
     let decoded = State::decode(&cluster.state.encode()).unwrap();
     assert!(decoded == cluster.state, "and is there after a restart");
+}
+
+#[test]
+fn a_resource_changes_its_endpoint_without_bringing_back_its_first_bundle() {
+    let mut cluster = TestCluster::with_governance();
+    let by_resource = |url: &str, sequence| {
+        let Body::PutFederation(mut body) = put(url, bundle(sequence, 2), Condition::Unspecified)
+        else {
+            unreachable!()
+        };
+        body.managed_by = "k8s/demo".to_owned();
+        Body::PutFederation(body)
+    };
+    cluster.accept(local_actor(), by_resource("https://partner.test/", Some(5)));
+    let next = fetched(&cluster, bundle(Some(30), 3));
+    cluster.accept(server_actor(1), next);
+    for (url, first) in [("https://a.test/", Some(5)), ("https://b.test/", None)] {
+        cluster.accept(local_actor(), by_resource(url, first));
+        let known = cluster.state.federated_domain(&partner()).unwrap();
+        assert_eq!(known.endpoint().unwrap().url.as_str(), url);
+        assert_eq!(sequence(&cluster.state), Some(30));
+    }
+}
+
+#[test]
+fn an_authority_that_go_rejects_is_reported_and_never_served() {
+    let mut negative = key_material(3).certificate.clone();
+    let version_and_tag = [0xa0, 0x03, 0x02, 0x01, 0x02, 0x02];
+    let serial = negative.windows(6).position(|one| one == version_and_tag);
+    negative[serial.unwrap() + 7] = 0x90;
+    let (mut offered, _) = Bundle::from_document(&partner(), &bundle(Some(6), 2)).unwrap();
+    offered
+        .x509
+        .push(BundleCertificate::parse(&negative).unwrap());
+
+    let mut cluster = federated();
+    cluster.accept(
+        local_actor(),
+        put("", offered.to_document(), Condition::Bundle),
+    );
+    for state in [
+        &cluster.state,
+        &State::decode(&cluster.state.encode()).unwrap(),
+    ] {
+        assert_eq!(
+            state.federated_bundle_document(&partner()),
+            bundle(Some(6), 2)
+        );
+        let known = state.federated_domain(&partner()).unwrap();
+        assert_eq!(known.bundle().unwrap().x509.len(), 1);
+        let dropped: Vec<_> = known.dropped_keys().collect();
+        assert!(
+            matches!(dropped[..], [one] if one.ends_with("is negative")),
+            "{dropped:?}"
+        );
+    }
 }
 
 #[test]
