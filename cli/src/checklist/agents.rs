@@ -1,7 +1,7 @@
-//! Whether the agents are connected, which machines are missing, and which share a name.
+//! Checks for disconnected agents and for nodes that share a name.
 //!
-//! Always: no more than ten thousand agents are looked at, and while a server is down, which makes each look slow, only as
-//! many as it takes to name some that are missing. Nobody is told to evict an agent that is only down.
+//! At most 10,000 agents are examined. While a server is down, which slows every query, only enough are examined to
+//! name some missing ones. The advice is never to evict an agent that is merely offline.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,18 +21,19 @@ use crate::connect::RESPONSE_BYTES_MAX;
 use crate::consistency::Consistency;
 use crate::service::DaemonRole;
 
-/// Agents looked for in one request, and requests.
+/// Page size and page limit for listing agents.
 const PAGE_SIZE: i32 = 500;
 const PAGES_MAX: usize = 20;
-/// An agent that was restarted, or lost its server, is back by then.
+/// Time allowed for an agent to reconnect after a restart or a failover.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
-/// Missing agents that are named.
+/// Maximum number of missing agents to name.
 const NAMED_MAX: usize = 5;
 
-/// What there is to say of them. `config_path` is the configuration of this machine's server.
+/// Returns the findings about agents. `config_path` is the local server's configuration.
 pub async fn findings(
     channel: Channel,
     status: &Status,
+    has_quorum: bool,
     config_path: &Path,
     now: Timestamp,
 ) -> Vec<Finding> {
@@ -61,11 +62,14 @@ pub async fn findings(
     });
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
     let connected = finding(all, there, &missing, config_path);
-    let connected = super::limits::qualify_agents_finding(status, connected);
+    let connected = match has_quorum {
+        true => super::limits::qualify_agents_finding(status, connected),
+        false => without_quorum(connected),
+    };
     [connected].into_iter().chain(shared_names).collect()
 }
 
-/// Looks at agents until that is enough.
+/// Fetches agent presence page by page, until `is_enough` returns true.
 async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> Vec<AgentSight> {
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -79,7 +83,7 @@ async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> V
             page_token,
             ..ListAgentsRequest::default()
         };
-        // Also while there is no quorum.
+        // A local read also works without a quorum.
         let asked = Consistency::Local
             .send_request("list agents", asked, |asked| client.list_agents(asked));
         let Ok(page) = asked.await else { break };
@@ -134,6 +138,16 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
         ))
 }
 
+/// Without a quorum, running agents look the same as stopped ones, so starting or pruning them is the wrong advice.
+fn without_quorum(finding: Finding) -> Finding {
+    if finding.severity == Severity::Ok {
+        return finding;
+    }
+    Finding::new("agents", Severity::Info, finding.what)
+        .with_reason("servers without a quorum do not accept agents, so these may well be running")
+        .fix("follow the `quorum` finding first: running agents then reconnect automatically")
+}
+
 fn described(sight: &AgentSight) -> String {
     let name = format_node_names(sight);
     let name = if name.is_empty() {
@@ -185,5 +199,16 @@ mod tests {
         let none = found(9, 0);
         assert_eq!(none.severity, Severity::Critical);
         assert!(none.what.ends_with("web-2 and 7 more"), "{none:?}");
+    }
+
+    #[test]
+    fn without_a_quorum_nobody_is_advised_to_start_or_prune_agents() {
+        let missing = [AgentSight::default()];
+        let found = without_quorum(finding(1, 0, &missing, Path::new("server.toml")));
+        assert_eq!(found.severity, Severity::Info);
+        assert!(
+            !found.fix.contains("start") && !found.fix.contains("prune"),
+            "{found:?}"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! Whether the bundles of other trust domains stay fresh.
+//! Checks that the bundles of federated trust domains are fresh and usable.
 
 use std::time::Duration;
 
+use ca_server::federation::refresh::is_trust_problem;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::federation::v1::Domain;
 use tonic::transport::Channel;
@@ -10,66 +11,133 @@ use super::{Finding, Severity};
 use crate::command::federation::list_domains;
 use crate::consistency::Consistency;
 
-/// A bundle endpoint may be away this long before it is a warning: it may just have started anew.
-const AWAY_MAX: Duration = Duration::from_mins(10);
+/// How long an endpoint may be unreachable before that is a warning. It may just be restarting.
+const OUTAGE_MAX: Duration = Duration::from_mins(10);
 
-/// What is found about the trust domains that this one federates with. An older server knows none.
+/// Returns the findings for all federated trust domains. Servers of older releases report none.
 pub async fn findings(channel: Channel, now: Timestamp) -> Vec<Finding> {
     let domains = list_domains(channel, Consistency::Local).await;
     let domains = domains.unwrap_or_default();
-    domains
-        .iter()
-        .filter_map(|domain| finding(domain, now))
-        .collect()
+    let check = |domain| [fetch_finding(domain, now), keys_finding(domain)];
+    domains.iter().flat_map(check).flatten().collect()
 }
 
-fn finding(domain: &Domain, now: Timestamp) -> Option<Finding> {
+fn fetch_finding(domain: &Domain, now: Timestamp) -> Option<Finding> {
     let (name, problem) = (&domain.trust_domain, &domain.problem);
     if domain.failing_since_ms == 0 {
         return None;
     }
     let since = Timestamp::from_unix_millis(domain.failing_since_ms);
-    let what = format!("the bundle of {name} cannot be fetched since {since}: {problem}");
+    let what = format!("fetching the bundle of {name} has failed since {since}: {problem}");
+    let is_permanent = is_trust_problem(problem);
     let (severity, why) = match domain.has_bundle {
         false => (
             Severity::Warning,
-            "workloads here trust no identity of it yet",
+            "workloads cannot verify any of its identities yet",
         ),
-        true if now.since(since) < AWAY_MAX => (Severity::Info, "workloads keep the last bundle"),
+        true if !is_permanent && now.since(since) < OUTAGE_MAX => {
+            (Severity::Info, "workloads keep the last bundle")
+        }
         true => (
             Severity::Warning,
-            "workloads keep the last bundle, and trust nothing of it that is signed by newer authorities",
+            "workloads keep the last bundle: they reject its newer authorities, and still trust revoked ones",
         ),
     };
-    let fix = "mintmark federation refresh ".to_owned() + name;
-    Some(
-        Finding::new("federation", severity, what)
-            .with_reason(why)
-            .fix(fix),
-    )
+    let uses_web_pki = domain
+        .endpoint
+        .as_ref()
+        .is_some_and(|one| one.spiffe_id.is_empty());
+    let fix = match is_permanent {
+        false => format!("mintmark federation refresh {name}"),
+        true if uses_web_pki => format!(
+            "ask its operators what changed. Add a private CA of their endpoint to `federation.ca`. If they rebuilt \
+             their cluster, run `mintmark federation accept {name} --bundle FILE` with their new bundle"
+        ),
+        true => format!(
+            "get a new invitation from its operators over an authenticated channel, and run `mintmark federation accept \
+             {name} --invitation FILE`. If they run SPIRE, pass their current bundle with `--bundle FILE` instead"
+        ),
+    };
+    let finding = Finding::new("federation", severity, what);
+    Some(finding.with_reason(why).fix(fix))
+}
+
+fn keys_finding(domain: &Domain) -> Option<Finding> {
+    let name = &domain.trust_domain;
+    let is_empty = domain.has_bundle && domain.x509_authorities == 0 && domain.jwt_authorities == 0;
+    let dropped = domain.dropped_keys.join("; ");
+    let (what, why) = match (is_empty, dropped.is_empty()) {
+        (false, true) => return None,
+        (true, true) => (
+            format!("the bundle of {name} is empty"),
+            "workloads reject all of its identities",
+        ),
+        (true, false) => (
+            format!("the bundle of {name} has no usable key: {dropped}"),
+            "workloads reject all of its identities",
+        ),
+        (false, false) => (
+            format!("workloads do not receive some keys of {name}: {dropped}"),
+            "they reject the identities that these keys sign",
+        ),
+    };
+    let update = match domain.endpoint {
+        Some(_) => format!("mintmark federation refresh {name}"),
+        None => format!("mintmark federation accept {name} --bundle FILE"),
+    };
+    let fix = format!(
+        "check that the source is a SPIFFE bundle, ask its operators to correct it, then run `{update}`"
+    );
+    let finding = Finding::new("federation-keys", Severity::Warning, what);
+    Some(finding.with_reason(why).fix(fix))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const NOW: Timestamp = Timestamp::from_unix_secs(1_800_000_000);
+
+    fn failing(has_bundle: bool, seconds: i64, problem: &str) -> Finding {
+        let domain = Domain {
+            trust_domain: "partner.test".to_owned(),
+            has_bundle,
+            problem: problem.to_owned(),
+            failing_since_ms: NOW.unix_millis() - seconds * 1_000,
+            ..Domain::default()
+        };
+        fetch_finding(&domain, NOW).unwrap()
+    }
+
     #[test]
     fn a_bundle_that_gets_old_is_found() {
-        let now = Timestamp::from_unix_secs(1_800_000_000);
-        let severity = |has_bundle, seconds: i64| {
+        let severity = |has_bundle, seconds| failing(has_bundle, seconds, "no answer").severity;
+        assert_eq!(severity(true, 60), Severity::Info);
+        assert_eq!(severity(true, 3_600), Severity::Warning);
+        assert_eq!(severity(false, 60), Severity::Warning);
+        assert_eq!(fetch_finding(&Domain::default(), NOW), None);
+    }
+
+    #[test]
+    fn a_failure_that_no_retry_can_fix_is_a_warning_at_once_and_asks_for_an_invitation() {
+        let found = failing(true, 1, "invalid peer certificate: UnknownIssuer");
+        assert_eq!(found.severity, Severity::Warning);
+        assert!(found.fix.contains("--invitation"), "{found:?}");
+    }
+
+    #[test]
+    fn an_empty_bundle_and_dropped_keys_are_found() {
+        let found = |x509_authorities, dropped_keys: &[&str]| {
             let domain = Domain {
-                trust_domain: "partner.test".to_owned(),
-                has_bundle,
-                problem: "no answer".to_owned(),
-                failing_since_ms: now.unix_millis() - seconds * 1_000,
+                has_bundle: true,
+                x509_authorities,
+                dropped_keys: dropped_keys.iter().map(ToString::to_string).collect(),
                 ..Domain::default()
             };
-            finding(&domain, now).map(|found| found.severity)
+            keys_finding(&domain).map(|found| found.what)
         };
-        assert_eq!(severity(true, 60), Some(Severity::Info));
-        assert_eq!(severity(true, 3_600), Some(Severity::Warning));
-        assert_eq!(severity(false, 60), Some(Severity::Warning));
-        let well = Domain::default();
-        assert_eq!(finding(&well, now), None);
+        assert_eq!(found(1, &[]), None);
+        assert!(found(0, &[]).unwrap().ends_with("is empty"));
+        assert!(found(1, &["a reason"]).unwrap().ends_with("a reason"));
     }
 }

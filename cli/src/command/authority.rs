@@ -9,11 +9,11 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::mintmark::state::v1::AuthorityState as Life;
 use serde::Serialize;
-use tonic::Response;
 use tonic::transport::Channel;
 
 use crate::approvals::send_with_approval;
-use crate::consistency::ConsistencyArgs;
+use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
+use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
 use crate::failure::{Failure, invalid_response_error};
 use crate::output::TableRow;
@@ -38,7 +38,8 @@ pub enum AuthorityCommand {
 The cluster prepares new authorities, activates them when every agent knows them, and taints the old
 ones, so that agents replace what those signed. It revokes the old X.509 authority once no agent has an
 SVID that it signed. That takes less than a minute if all agents are connected. The old JWT authority
-leaves when the last token that it signed has expired.
+leaves when the last token that it signed has expired. If federation partners poll the bundle endpoint,
+the new authorities first wait until partners have fetched them, 15 minutes by default.
 
 The cluster does this by itself, so you can stop the command at any time. Repeat it to see how far the
 rotation has got. SVIDs that you minted yourself are not replaced.
@@ -54,6 +55,8 @@ Examples:
 If the authority is active, the cluster prepares and activates another one. That takes a few seconds,
 during which no SVID of this kind is issued. SVIDs that the tainted authority signed stay valid until
 you revoke it, so nothing breaks while agents replace them.
+
+The successor does not wait for federation partners, so they usually need a new invitation.
 
 Examples:
   mintmark authority taint 3f1c9a0be77d4c51a8f2660e9d4b1c0d5e6f7a8b
@@ -165,14 +168,26 @@ impl AuthorityDocument {
 }
 
 pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Failure> {
-    let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
+    let channel = context.args.connect_server(&context.host).await?;
+    let mut client = ClusterClient::new(channel.clone());
     match command {
         AuthorityCommand::List(freshness) => {
             list_authorities(&mut client, freshness, context).await
         }
         AuthorityCommand::Prepare { kind } => prepare(&mut client, kind, context).await,
-        AuthorityCommand::Rotate(args) => rotate::run(&mut client, args, context).await,
+        AuthorityCommand::Rotate(args) => {
+            if args.starts_rotation() {
+                announce_to_operator(channel, AuthorityChange::Planned).await;
+            }
+            rotate::run(&mut client, args, context).await
+        }
         AuthorityCommand::Taint { id } => {
+            let authority = find_authority(&mut client, &id).await;
+            if let Some(active) =
+                authority.filter(|one| one.state() == Life::Active && !one.foreign)
+            {
+                announce_to_operator(channel, AuthorityChange::Compromise(active.kind())).await;
+            }
             let asked = wire::TaintAuthorityRequest { authority_id: id };
             let call = async |asked| client.taint_authority(asked).await;
             let done = send_with_approval(context, "taint the authority", asked, call).await?;
@@ -182,20 +197,22 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
     }
 }
 
+/// Returns `None` if the authority is unknown or cannot be looked up.
+async fn find_authority(client: &mut ClusterClient<Channel>, id: &str) -> Option<state::Authority> {
+    let request = wire::ListAuthoritiesRequest {};
+    let listed = Consistency::Local.send_request("list the authorities", request, |request| {
+        client.list_authorities(request)
+    });
+    let mut authorities = listed.await.ok()?.authorities.into_iter();
+    authorities.find(|one| one.id == id)
+}
+
 async fn revoke(
     client: &mut ClusterClient<Channel>,
     id: String,
     context: &Context,
 ) -> Result<(), Failure> {
-    let listed = client
-        .list_authorities(wire::ListAuthoritiesRequest {})
-        .await;
-    let mut listed = listed
-        .map(Response::into_inner)
-        .unwrap_or_default()
-        .authorities
-        .into_iter();
-    let before = listed.find(|one| one.id == id);
+    let before = find_authority(client, &id).await;
     let asked = wire::RevokeAuthorityRequest {
         authority_id: id.clone(),
     };

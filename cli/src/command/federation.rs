@@ -1,10 +1,12 @@
 //! `mintmark federation`: manages the foreign trust domains whose identities local workloads can verify.
 //!
-//! Everything that one side needs from the other is in the single command printed by `invite`. Entries
+//! Everything that one side needs from the other is in the single line printed by `invite`. Entries
 //! (`mintmark entry`) determine which workloads receive a bundle.
 
 pub mod accept;
 mod document;
+mod invitation;
+pub mod partners;
 
 use std::collections::BTreeMap;
 
@@ -18,8 +20,9 @@ use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use self::accept::{AcceptArgs, format_accept_command};
+use self::accept::AcceptArgs;
 use self::document::FederatedDomainDocument;
+use self::invitation::format_invitation;
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::consistency::{Consistency, ConsistencyArgs};
 use crate::context::Context;
@@ -32,23 +35,24 @@ const PAGES_MAX: usize = 1_000;
 /// Subcommands of `mintmark federation`.
 #[derive(Debug, Subcommand)]
 pub enum FederationCommand {
-    /// Print a command for another trust domain to run to federate with this one.
+    /// Print an invitation for another trust domain to federate with this one.
     #[command(after_help = "\
-Send the line to the operators of the other trust domain, over a way on which nobody can change it: it says whom they trust.
-It contains no secret. The server needs a bundle endpoint, `federation.listen` in its configuration.
+Send the invitation to the operators of the other trust domain over an authenticated channel, because it determines whom they
+trust. It contains no secret. The server needs a bundle endpoint: set `federation.listen` in its configuration.
 
 Example:
-  mintmark federation invite")]
+  mintmark federation invite > invitation.txt")]
     Invite,
     /// Federate with another trust domain.
     #[command(after_help = "\
-Run the line that `mintmark federation invite` printed on the other side. From then on, the servers fetch the bundle there again
-and again. It changes nothing for workloads until an entry names the trust domain, for example with
+Pass the output of the partner's `mintmark federation invite` with --invitation. Do not run it in a shell. The servers then poll
+the partner's bundle. Workloads receive it only if their entry names the trust domain, for example after
 `mintmark entry update ENTRY_ID --federates-with partner.test`.
 
-For a trust domain that is not of Mintmark, write the line yourself, or give its bundle as a file.
+If the partner does not run Mintmark, specify its endpoint, its bundle file, or both.
 
 Examples:
+  mintmark federation accept partner.example --invitation invitation.txt
   mintmark federation accept partner.example --url https://ca.partner.example/bundle --profile https_web
   mintmark federation accept partner.example --url https://ca.partner.example:8443 --profile https_spiffe \\
       --endpoint-id spiffe://partner.example/spire/server --bundle partner.pem
@@ -140,7 +144,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     let invitation = send_request("make an invitation", asked).await?;
     let valid_until = Some(invitation.valid_until_ms).filter(|end| *end > 0);
     let document = InvitationDocument {
-        command: format_accept_command(&invitation),
+        command: format_invitation(&invitation),
         trust_domain: invitation.trust_domain,
         valid_until: valid_until.map(|end| Timestamp::from_unix_millis(end).to_string()),
     };
@@ -151,9 +155,13 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     }
     context.output.print_lines(&document.command)?;
     let until = document.valid_until.as_ref();
-    let until = until.map_or_else(String::new, |end| format!(" The line works until {end}."));
+    let until = until.map_or_else(String::new, |end| {
+        format!(" It is valid until {end}, or until you replace the authorities.")
+    });
     print_note(&format!(
-        "Run this line in the other trust domain, and the line from there here.{until}"
+        "Send this invitation to the other trust domain, which passes it to `mintmark federation accept {} --invitation \
+         FILE`.{until}",
+        document.trust_domain
     ));
     Ok(())
 }

@@ -56,6 +56,12 @@ pub struct RotateArgs {
     abort: bool,
 }
 
+impl RotateArgs {
+    pub const fn starts_rotation(&self) -> bool {
+        !(self.status || self.pause || self.abort)
+    }
+}
+
 /// The kinds of authority to rotate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum AuthorityKindsArg {

@@ -1,15 +1,17 @@
 //! `mintmark cluster remove`.
 //!
-//! Always: whoever removes a server is told what the cluster is without it. Nothing is asked, because scripts remove
-//! servers too.
+//! It reports what the removal means for the quorum and for federation partners, but never prompts, because scripts
+//! remove servers too.
 
 use clap::Args;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{RemoveServerRequest, RemoveServerResponse};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use serde::Serialize;
 use tonic::transport::Channel;
 
 use crate::approvals::send_with_approval;
+use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -36,7 +38,6 @@ struct RemovedDocument {
     staying_voters: u32,
 }
 
-/// Runs the command.
 pub async fn run(
     client: &mut ClusterClient<Channel>,
     args: &RemoveArgs,
@@ -47,6 +48,11 @@ pub async fn run(
         compromised,
         force,
     } = *args;
+    let change = match compromised {
+        true => AuthorityChange::Compromise(AuthorityKind::X509),
+        false => AuthorityChange::Planned,
+    };
+    announce_to_operator(context.args.connect_server(&context.host).await?, change).await;
     let asked = RemoveServerRequest {
         node_id,
         compromised,
@@ -73,7 +79,7 @@ pub async fn run(
     context.output.print_item(&document, &fields)
 }
 
-/// What the cluster is without the server, if that is less than it should be.
+/// Returns a warning if too few voters remain to tolerate a failure.
 fn what_is_left(voters: u32) -> Option<&'static str> {
     match voters {
         1 => Some(

@@ -1,19 +1,17 @@
-//! `mintmark federation accept`, and the formatting of invitations as such a command.
+//! `mintmark federation accept`.
 //!
 //! The command is safe to repeat. An existing bundle is replaced only if it fails to authenticate the endpoint.
 
 use std::path::PathBuf;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ca_server::federation::configured::parse_bundle;
+use ca_server::federation::configured::parse_bundle_with_skipped_keys;
+use ca_server::federation::refresh::is_trust_problem;
 use clap::{Args, ValueEnum};
-use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
-use mintmark_proto::mintmark::federation::v1::Invitation;
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::trustdomain as wire;
@@ -22,11 +20,12 @@ use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::invitation::{parse_authorities, parse_invitation};
 use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
-use crate::shell::quote;
+use crate::output::print_note;
 
 /// The authentication profile of a bundle endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -44,6 +43,13 @@ pub enum EndpointProfileArg {
 pub struct AcceptArgs {
     /// Trust domain to federate with.
     pub trust_domain: TrustDomain,
+    /// File with the output of its `mintmark federation invite`, or - for standard input.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["url", "profile", "endpoint_id", "authorities", "bundle"]
+    )]
+    invitation: Option<PathBuf>,
     /// URL of its bundle endpoint.
     #[arg(long, value_name = "URL", requires = "profile")]
     url: Option<EndpointUrl>,
@@ -65,34 +71,33 @@ pub struct AcceptArgs {
         long,
         value_name = "FILE",
         conflicts_with = "authorities",
-        required_unless_present = "url"
+        required_unless_present_any = ["url", "invitation"]
     )]
     bundle: Option<PathBuf>,
 }
 
-/// Formats the command for the other trust domain to run.
-pub fn format_accept_command(invitation: &Invitation) -> String {
-    let endpoint = invitation.endpoint.clone().unwrap_or_default();
-    let mut line = format!(
-        "mintmark federation accept {}",
-        quote(&invitation.trust_domain)
-    );
-    line.push_str(&format!(" --url {}", quote(&endpoint.url)));
-    if endpoint.spiffe_id.is_empty() {
-        line.push_str(" --profile https_web");
-        return line;
-    }
-    let authorities = invitation.authorities.iter();
-    let authorities: Vec<_> = authorities.map(|der| URL_SAFE_NO_PAD.encode(der)).collect();
-    line.push_str(&format!(
-        " --profile https_spiffe --endpoint-id {} --authorities {}",
-        quote(&endpoint.spiffe_id),
-        authorities.join(",")
-    ));
-    line
-}
-
 impl AcceptArgs {
+    /// Returns the endpoint and the bundle, from the invitation or from the other arguments.
+    fn partner(
+        &self,
+        context: &Context,
+    ) -> Result<(Option<BundleEndpoint>, Option<Bundle>), Failure> {
+        let Some(path) = &self.invitation else {
+            let bundle = self.bundle(context)?;
+            return Ok((self.endpoint()?, bundle));
+        };
+        let parsed = parse_invitation(&context.read_text(path)?, &self.trust_domain);
+        let (endpoint, bundle) = parsed.map_err(|problem| {
+            let what = format!(
+                "{} is not a valid invitation from {}",
+                path.display(),
+                self.trust_domain
+            );
+            Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
+        })?;
+        Ok((Some(endpoint), bundle))
+    }
+
     fn endpoint(&self) -> Result<Option<BundleEndpoint>, Failure> {
         let Some((url, profile)) = self.url.clone().zip(self.profile) else {
             return Ok(None);
@@ -113,36 +118,35 @@ impl AcceptArgs {
     fn bundle(&self, context: &Context) -> Result<Option<Bundle>, Failure> {
         if let Some(path) = &self.bundle {
             let text = context.read_text(path)?;
-            let bundle = parse_bundle(&self.trust_domain, &text).map_err(|problem| {
+            let parsed = parse_bundle_with_skipped_keys(&self.trust_domain, &text);
+            let (bundle, skipped_keys) = parsed.map_err(|problem| {
                 let what = format!("{} has no bundle that can be used", path.display());
                 Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?;
+            for key in skipped_keys {
+                print_note(&format!(
+                    "warning: skipped a key of {}: {key}",
+                    path.display()
+                ));
+            }
             return Ok(Some(bundle));
         }
         if self.authorities.is_empty() {
             return Ok(None);
         }
-        let mut bundle = Bundle::empty(self.trust_domain.clone());
-        for text in &self.authorities {
-            bundle.x509.push(parse_authority(text).map_err(|problem| {
-                let what = "the line is not whole: --authorities has no certificates";
-                Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
-            })?);
-        }
+        let authorities = self.authorities.iter().map(String::as_str);
+        let bundle = parse_authorities(&self.trust_domain, authorities).map_err(|problem| {
+            let what = "--authorities has an invalid certificate; the invitation may be truncated";
+            Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
+        })?;
         Ok(Some(bundle))
     }
 }
 
-fn parse_authority(text: &str) -> Result<BundleCertificate, String> {
-    let der = URL_SAFE_NO_PAD.decode(text.trim_end_matches('='));
-    let der = der.map_err(|error| error.to_string())?;
-    BundleCertificate::parse(&der).map_err(|error| error.to_string())
-}
-
 /// Creates the federation and fetches its initial bundle.
 pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Result<(), Failure> {
-    let bundle = args.bundle(context)?;
-    let Some(endpoint) = args.endpoint()? else {
+    let (endpoint, bundle) = args.partner(context)?;
+    let Some(endpoint) = endpoint else {
         return set_bundle(args, bundle, channel, context).await;
     };
     let domain = &args.trust_domain;
@@ -160,7 +164,9 @@ pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Resu
         // Prefer the existing bundle, which has more than an invitation's authorities, such as JWT keys.
         update(&mut client, wanted.clone(), false, context).await?;
         let refreshed = refresh(&mut client, domain).await;
-        if refreshed.is_ok() || bundle.is_none() {
+        // During a mere outage, an old invitation must not bring back authorities that the partner has since revoked.
+        let needs_bundle = |failure: &Failure| is_trust_problem(failure.reason());
+        if bundle.is_none() || !refreshed.as_ref().is_err_and(needs_bundle) {
             return refreshed;
         }
     }
@@ -267,12 +273,14 @@ mod tests {
     use mintmark_identity::clock::Timestamp;
     use mintmark_identity::svid::x509::{CaSubject, Serial, self_signed_authority};
     use mintmark_identity::validity::Validity;
+    use mintmark_proto::mintmark::federation::v1::Invitation;
     use mintmark_proto::mintmark::state::v1 as state;
     use mintmark_runtime::host::Host;
 
     use super::*;
     use crate::args::{Cli, Command};
     use crate::command::federation::FederationCommand;
+    use crate::command::federation::invitation::format_invitation;
     use crate::output::{Output, OutputFormat};
 
     fn authority() -> Vec<u8> {
@@ -286,7 +294,7 @@ mod tests {
         self_signed_authority(&domain, &key, serial, validity, &CaSubject::default()).unwrap()
     }
 
-    /// What somebody gets who runs the line, and the context in which it runs.
+    /// Parses a command line into its arguments and context.
     fn parse(line: &str) -> Result<(AcceptArgs, Context), clap::Error> {
         let cli = Cli::try_parse_from(line.split(' '))?;
         let context = Context {
@@ -312,21 +320,23 @@ mod tests {
             authorities: vec![first.clone(), second.clone()],
             valid_until_ms: 0,
         };
-        let line = format_accept_command(&invitation);
+        let line = format_invitation(&invitation);
         let (args, context) = parse(&line).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(invitation.endpoint, Some((&endpoint).into()));
         let bundle = args.bundle(&context).unwrap().unwrap();
         let known: Vec<_> = bundle.x509.iter().map(|one| &one.certificate[..]).collect();
         assert_eq!(known, [&first[..], &second[..]]);
+        let as_data = parse_invitation(&line, &args.trust_domain).unwrap();
+        assert_eq!(as_data, (endpoint, Some(bundle)));
 
-        // Somebody has copied half of it.
+        // A truncated copy of the line.
         let (args, context) = parse(&line[..line.len() - 20]).unwrap();
         let refused = args.bundle(&context).unwrap_err().to_string();
         assert!(refused.contains("MM-3662"), "{refused}");
 
         invitation.endpoint.as_mut().unwrap().spiffe_id.clear();
-        let (args, context) = parse(&format_accept_command(&invitation)).unwrap();
+        let (args, context) = parse(&format_invitation(&invitation)).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(endpoint.profile, EndpointProfile::HttpsWeb);
         assert_eq!(args.bundle(&context).unwrap(), None);

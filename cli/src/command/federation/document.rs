@@ -10,7 +10,7 @@ use crate::output::TableRow;
 #[derive(Debug, Serialize)]
 pub struct FederatedDomainDocument {
     trust_domain: String,
-    /// `ok`, `failing` (the last bundle is still trusted) or `no bundle`.
+    /// `ok`, `keys dropped`, `no keys`, `failing` (the last bundle is still trusted) or `no bundle`.
     state: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     url: Option<String>,
@@ -29,6 +29,9 @@ pub struct FederatedDomainDocument {
     failing_since: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
+    /// Keys that workloads do not receive, each with the reason.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    dropped_keys: Vec<String>,
     /// Number of entries that federate with it.
     entries: u64,
 }
@@ -48,7 +51,9 @@ impl FederatedDomainDocument {
             state: match (domain.has_bundle, domain.failing_since_ms > 0) {
                 (false, _) => "no bundle",
                 (true, true) => "failing",
-                (true, false) => "ok",
+                _ if domain.x509_authorities == 0 && domain.jwt_authorities == 0 => "no keys",
+                _ if !domain.dropped_keys.is_empty() => "keys dropped",
+                _ => "ok",
             },
             url: endpoint.map(|endpoint| endpoint.url.clone()),
             profile,
@@ -60,6 +65,7 @@ impl FederatedDomainDocument {
             fetched_at: time(domain.fetched_at_ms),
             failing_since: time(domain.failing_since_ms),
             problem: domain.problem.clone(),
+            dropped_keys: domain.dropped_keys.clone(),
             entries: domain.entries,
         }
     }
@@ -86,6 +92,11 @@ impl FederatedDomainDocument {
             fields.push(("failing since", since.clone()));
             fields.push(("problem", self.problem.clone()));
         }
+        fields.extend(
+            self.dropped_keys
+                .iter()
+                .map(|key| ("dropped key", key.clone())),
+        );
         fields
     }
 }
@@ -108,10 +119,12 @@ impl TableRow for FederatedDomainDocument {
             self.entries.to_string(),
         ];
         if wide {
+            let problem = Some(&self.problem).filter(|problem| !problem.is_empty());
+            let problem = problem.or(self.dropped_keys.first());
             cells.extend([
                 self.profile.unwrap_or("-").to_owned(),
                 or_dash(&self.url),
-                self.problem.clone(),
+                problem.cloned().unwrap_or_default(),
             ]);
         }
         cells

@@ -1,0 +1,156 @@
+//! Tells operators how a command will affect federation partners, before it changes anything.
+//!
+//! The bundle endpoint does not authenticate its clients, so partners are known in two ways: as the trust domains that
+//! this one federates with, and as the addresses that poll the endpoint. A cluster with neither prints nothing.
+
+use ca_server::state::State;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::federation::v1 as wire;
+use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, BundlePoller};
+use tonic::transport::Channel;
+
+use crate::connect::RESPONSE_BYTES_MAX;
+use crate::consistency::Consistency;
+use crate::output::print_note;
+
+const SEND_INVITATION: &str = "send them the output of `mintmark federation invite`, or of `mintmark bundle show --format spiffe` if they run SPIRE";
+
+/// How a command replaces the active authorities.
+#[derive(Debug, Clone, Copy)]
+pub enum AuthorityChange {
+    /// The successors wait until partners have fetched them.
+    Planned,
+    /// A key may be stolen, so its successor does not wait. The value is the kind of that key, or X.509 for all keys.
+    Compromise(AuthorityKind),
+}
+
+/// Prints what `change` means for partners. It never fails, because it must not hold up an emergency.
+pub async fn announce_to_operator(channel: Channel, change: AuthorityChange) {
+    let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let request = wire::ListDomainsRequest::default();
+    let listed = Consistency::Local.send_request("list the federations", request, |request| {
+        client.list_domains(request)
+    });
+    if let Some(notice) = listed.await.ok().and_then(|listed| notice(&listed, change)) {
+        print_note(&notice);
+    }
+}
+
+fn notice(listed: &wire::ListDomainsResponse, change: AuthorityChange) -> Option<String> {
+    let own = listed.own_bundle.clone().unwrap_or_default();
+    let domains = listed.domains.iter().map(|one| one.trust_domain.as_str());
+    let partners = name_partners(domains, own.pollers.iter())?;
+    Some(match change {
+        AuthorityChange::Planned if own.activation_delay_seconds > 0 => format!(
+            "new authorities wait up to {} s before they sign, so that federation partners can fetch them: {partners}. \
+             If a key is compromised, do not wait: run `mintmark authority taint` on the active authorities",
+            own.activation_delay_seconds
+        ),
+        AuthorityChange::Planned => format!(
+            "warning: new authorities will not wait for federation partners: {partners}. If they verify this trust \
+             domain's SVIDs, then afterwards {SEND_INVITATION}"
+        ),
+        AuthorityChange::Compromise(AuthorityKind::X509) if !own.has_stable_anchor => format!(
+            "warning: this cuts off federation partners: {partners}. They will reject new SVIDs, and keep trusting the \
+             compromised authority. After you have revoked it, {SEND_INVITATION}"
+        ),
+        AuthorityChange::Compromise(_) => format!(
+            "warning: federation partners may reject new SVIDs until their next fetch of the bundle: {partners}. They \
+             need no new invitation, unless you also replace an upstream root"
+        ),
+    })
+}
+
+/// Describes what restoring `backup` means for partners. `is_superseded` is true if an authority that the backup lacks
+/// is known to have become active since.
+pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Option<String> {
+    let domains = backup.federated_domains();
+    let domains = domains.map(|one| one.trust_domain().as_str());
+    let partners = name_partners(domains, backup.bundle_pollers(backup.last_command_time()))?;
+    let has_usable_authority = backup.authorities(AuthorityKind::X509).any(|one| {
+        matches!(
+            one.state(),
+            AuthorityState::Active | AuthorityState::Published
+        ) && !one.tainted
+            && now.unix_millis() < one.not_after_ms
+    });
+    let outlook = match has_usable_authority && !is_superseded {
+        true => {
+            "They keep working, unless the cluster replaced its authorities after the backup. If their fetches fail"
+        }
+        false => {
+            "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
+                  Web PKI certificate or an upstream root. After the restore"
+        }
+    };
+    Some(format!(
+        "warning: the restore affects federation partners: {partners}. {outlook}, {SEND_INVITATION}"
+    ))
+}
+
+fn name_partners<'a>(
+    domains: impl Iterator<Item = &'a str>,
+    pollers: impl Iterator<Item = &'a BundlePoller>,
+) -> Option<String> {
+    let addresses: Vec<&str> = pollers.map(|poller| poller.address.as_str()).collect();
+    let clients = format!("the bundle endpoint's clients at {}", addresses.join(", "));
+    let mut names: Vec<&str> = domains.collect();
+    names.extend((!addresses.is_empty()).then_some(clients.as_str()));
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STOLEN: AuthorityChange = AuthorityChange::Compromise(AuthorityKind::X509);
+
+    #[test]
+    fn a_cluster_without_partners_gets_no_notice() {
+        let listed = wire::ListDomainsResponse::default();
+        assert_eq!(notice(&listed, AuthorityChange::Planned), None);
+        assert_eq!(notice(&listed, STOLEN), None);
+    }
+
+    #[test]
+    fn partners_are_named_and_need_an_invitation_only_if_their_anchor_changes_at_once() {
+        let listed = |activation_delay_seconds, has_stable_anchor| wire::ListDomainsResponse {
+            domains: vec![wire::Domain {
+                trust_domain: "partner.test".to_owned(),
+                ..wire::Domain::default()
+            }],
+            own_bundle: Some(wire::OwnBundle {
+                pollers: vec![BundlePoller {
+                    address: "192.0.2.7".to_owned(),
+                    polled_at_ms: 1,
+                }],
+                activation_delay_seconds,
+                has_stable_anchor,
+            }),
+            ..wire::ListDomainsResponse::default()
+        };
+        for (listed, change, needs_invitation) in [
+            (listed(900, false), AuthorityChange::Planned, false),
+            (listed(0, false), AuthorityChange::Planned, true),
+            (listed(900, false), STOLEN, true),
+            (listed(900, true), STOLEN, false),
+            (
+                listed(900, false),
+                AuthorityChange::Compromise(AuthorityKind::Jwt),
+                false,
+            ),
+        ] {
+            let text = notice(&listed, change).unwrap();
+            assert!(
+                text.contains("partner.test") && text.contains("192.0.2.7"),
+                "{text}"
+            );
+            assert_eq!(
+                text.contains("federation invite"),
+                needs_invitation,
+                "{text}"
+            );
+        }
+    }
+}
