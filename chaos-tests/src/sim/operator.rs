@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{
     CreateServerTokenRequest, ListAuthoritiesRequest, PrepareAuthorityRequest, RemoveServerRequest,
-    RevokeAuthorityRequest, TaintAuthorityRequest,
+    ReplaceAuthoritiesRequest, RevokeAuthorityRequest, TaintAuthorityRequest,
 };
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
@@ -118,6 +118,8 @@ pub enum OperatorOrder {
     },
     /// Prepare a new X.509 authority.
     Rotate,
+    /// Replace all authorities, as `mintmark authority rotate` does.
+    ReplaceAuthorities,
     /// Taint an authority.
     Taint(AuthorityId),
     /// Revoke an authority.
@@ -283,6 +285,13 @@ async fn obey(
                 .prepare_authority(request)
                 .await?;
             Ok(OperatorAnswer::Prepared(prepared.into_inner().authority_id))
+        }
+        OperatorOrder::ReplaceAuthorities => {
+            let mut client = ClusterClient::new(admin.clone());
+            client
+                .replace_authorities(ReplaceAuthoritiesRequest::default())
+                .await?;
+            Ok(OperatorAnswer::Done)
         }
         OperatorOrder::Taint(authority) => taint(admin, authority).await,
         OperatorOrder::Revoke(authority) => revoke(admin, authority).await,

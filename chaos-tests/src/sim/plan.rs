@@ -13,6 +13,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::conditions::SlowConditions;
+use super::partner::{FIRST_PARTNER_SEED, PARTNER_CA_TTL_SECONDS};
 use super::power_cuts::PowerCut;
 use super::remote_operator::RoleTrial;
 use super::role_changes::RoleChange;
@@ -40,6 +41,8 @@ pub struct RunParameters {
     pub withdraws: bool,
     /// Whether an agent is evicted in peace, at the end, and comes back.
     pub evicts: bool,
+    /// Whether a federation partner polls the bundle endpoint.
+    pub partner: bool,
     /// Lifetime of authorities.
     pub ca_ttl_seconds: u64,
     /// Lifetime of X.509-SVIDs.
@@ -305,6 +308,7 @@ impl SimulationPlan {
 fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
     let servers = if draws.gen_ratio(1, 4) { 5 } else { 3 };
     let svid_ttl_seconds = draws.gen_range(8..20);
+    let partner = seed >= FIRST_PARTNER_SEED;
     RunParameters {
         seed,
         servers,
@@ -312,11 +316,20 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         agents: draws.gen_range(2..4),
         workloads: draws.gen_range(1..4),
         racers: races(seed),
-        people: roles::people_count(seed),
+        // With people, a rotation would need their approval.
+        people: if partner {
+            0
+        } else {
+            roles::people_count(seed)
+        },
         secrets: has_secrets(seed),
         withdraws: seed.is_multiple_of(8),
         evicts: seed % 4 == 1,
-        ca_ttl_seconds: svid_ttl_seconds * draws.gen_range(6..9),
+        partner,
+        ca_ttl_seconds: match partner {
+            true => PARTNER_CA_TTL_SECONDS,
+            false => svid_ttl_seconds * draws.gen_range(6..9),
+        },
         svid_ttl_seconds,
         hybrid: draws.gen_ratio(1, 8),
         snapshot_entries: draws.gen_range(20..80),

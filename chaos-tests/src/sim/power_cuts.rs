@@ -93,6 +93,7 @@ pub fn power_cut_script() -> SimulationPlan {
             secrets: false,
             withdraws: false,
             evicts: false,
+            partner: false,
             ca_ttl_seconds: 48,
             svid_ttl_seconds: 8,
             hybrid: false,

@@ -7,10 +7,12 @@
 
 use ca_server::Server;
 use ca_server::config::{RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl};
+use ca_server::federation::settings::RawFederation;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::approvers;
 use super::operator;
+use super::partner::BUNDLE_ENDPOINT_PORT;
 use super::plan::RunParameters;
 use super::world::SharedWorld;
 
@@ -106,6 +108,15 @@ fn config(name: &str, shape: &RunParameters, join: Option<RawJoin>) -> RawConfig
             ..RawSettings::default()
         },
         join,
+        federation: RawFederation {
+            listen: shape
+                .partner
+                .then(|| format!("0.0.0.0:{BUNDLE_ENDPOINT_PORT}")),
+            url: shape
+                .partner
+                .then(|| format!("https://{name}:{BUNDLE_ENDPOINT_PORT}")),
+            ..RawFederation::default()
+        },
         audit: ca_server::config::RawAudit {
             file: vec![RawSinkFile {
                 path: SINK_PATH.into(),
