@@ -1,9 +1,7 @@
 //! Starts the services, background jobs and listeners of a server.
 //!
-//! Always: every task is owned: connections and streams by `serving`, which ends first, everything else by
-//! the server's own tasks.
-//!
-//! Not here: what each of them does.
+//! Connections and streams belong to the `serving` tasks, which stop first. Everything else belongs to the server's own
+//! tasks.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -127,7 +125,7 @@ impl ServerStartup {
     }
 }
 
-/// What the front shows to browsers and to readers of the log.
+/// Builds the HTTP routes of the status page, the approval pages and the public audit log.
 fn front_pages(context: &ServerContext, readiness: &Readiness, config: &Config) -> Router {
     let access = (&config.listen).into();
     let status = status_page::status_page_router(context.clone(), readiness.clone(), access);
@@ -188,6 +186,12 @@ fn spawn_jobs(
     tasks.spawn(
         "own record",
         jobs::update_server_record(context.clone(), record.clone()),
+    );
+    let x509pop = config.attestation.x509pop.as_ref();
+    let prefix = x509pop.and_then(|settings| settings.svid_prefix().map(str::to_owned));
+    tasks.spawn(
+        "SVID prefix",
+        jobs::record_svid_prefix(context.clone(), prefix),
     );
     let settings = jobs::log_config_drift(context.clone(), Arc::clone(config));
     tasks.spawn("settings", settings);

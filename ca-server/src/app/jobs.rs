@@ -1,8 +1,5 @@
-//! Small jobs that keep a server in step: unsealing, its own record, its readiness, its gauges.
-//!
-//! Always: each looks at what is and at what should be, again and again, and does the difference.
-//!
-//! Not here: rotation (`authority::rotation`), membership (`cluster::reconcile`).
+//! Small reconciliation jobs: unsealing, the server's own record, readiness and gauges. Each periodically compares the
+//! actual state with the desired one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,7 +8,7 @@ use std::time::Duration;
 use mintmark_consensus::RaftRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::workload_secret::WorkloadSecret;
-use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, command};
+use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, RecordSvidPrefix, command};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Server};
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -27,18 +24,20 @@ use crate::config::Config;
 use crate::metrics::GaugeReadings;
 use crate::request::check_accepted;
 use crate::server_context::ServerContext;
-use crate::state::{FederatedTrustDomain, ISSUANCE_CLOCK_SKEW_MAX, authority_kind_name};
+use crate::state::{
+    DEFAULT_SVID_PREFIX, FORMAT_GUARDS, FederatedTrustDomain, ISSUANCE_CLOCK_SKEW_MAX, State,
+    authority_kind_name,
+};
 
-/// How often jobs look.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a server may hear nothing from a quorum and still be ready.
+/// How long a server stays ready without contact with a quorum.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 fn schedule(context: &ServerContext, period: Duration) -> PeriodicSchedule {
     PeriodicSchedule::new(period, LoopWaker::new(), context.tasks.cancellation_token())
 }
 
-/// Looks for an absent KEK until it is there. A wrong one goes to `fatal_errors`.
+/// Polls for a missing KEK and unseals the vault when it appears. A wrong KEK is sent to `fatal_errors`.
 pub async fn unseal_when_kek_appears(context: ServerContext, fatal_errors: mpsc::Sender<KekError>) {
     let vault = context.keyring.vault();
     if !vault.is_sealed() {
@@ -57,9 +56,9 @@ pub async fn unseal_when_kek_appears(context: ServerContext, fatal_errors: mpsc:
                 context.rotation.run_now();
                 return;
             }
-            // A half-written file is no reason to end the server, but a wrong key is.
+            // A partly written file must not stop the server, but a wrong key does.
             Err(error @ KekError::WrongKey { .. }) => {
-                // Nobody listens any more when the server is ending already.
+                // The receiver is dropped only during shutdown.
                 let _ = fatal_errors.send(error).await;
                 return;
             }
@@ -74,9 +73,7 @@ pub async fn unseal_when_kek_appears(context: ServerContext, fatal_errors: mpsc:
 #[derive(Debug, Clone)]
 pub struct OwnServerRecord {
     pub name: String,
-    /// Where peers reach it.
     pub peer_address: String,
-    /// Where agents reach it.
     pub api_address: String,
 }
 
@@ -116,8 +113,7 @@ pub async fn update_server_record(context: ServerContext, record: OwnServerRecor
     }
 }
 
-/// Says once, as soon as this server knows what the cluster has, where its file names other settings. They are the
-/// cluster's: the file does not change them.
+/// Logs once where the configuration file differs from the cluster's settings, which the file does not change.
 pub async fn log_config_drift(context: ServerContext, config: Arc<Config>) {
     let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
@@ -143,6 +139,24 @@ pub async fn log_config_drift(context: ServerContext, config: Arc<Config>) {
     }
 }
 
+/// Records the prefix of the SVIDs with which this server attests nodes, so that the privilege model knows that they
+/// lead to agents. Ends once the state has it.
+pub async fn record_svid_prefix(context: ServerContext, configured: Option<String>) {
+    let configured = configured.filter(|prefix| prefix != DEFAULT_SVID_PREFIX);
+    let prefix = configured.unwrap_or_default();
+    let node_id = context.keyring.node_id();
+    let is_recorded = |state: &State| state.recorded_svid_prefix(node_id) == prefix;
+    let mut schedule = schedule(&context, CHECK_INTERVAL);
+    // A stale state can only keep an earlier prefix guarded until the next start.
+    while !context.consensus.read(is_recorded) && schedule.next().await {
+        if context.consensus.read(State::format_version) >= FORMAT_GUARDS {
+            let prefix = prefix.clone();
+            let body = command::Body::RecordSvidPrefix(RecordSvidPrefix { prefix });
+            propose_as_server(&context, body, "the prefix of exchangeable SVIDs").await;
+        }
+    }
+}
+
 /// Proposes a change of this server's own. If it fails, whoever wants it tries again.
 pub(super) async fn propose_as_server(
     context: &ServerContext,
@@ -161,13 +175,12 @@ pub(super) async fn propose_as_server(
     }
 }
 
-/// How long ago a quorum stood behind what this server knows, and when that was so. An election alone forgets
-/// the age that the consensus tells, so it is kept here.
+/// The last known quorum age, and when it was observed. Kept here because consensus forgets the age at every election.
 #[derive(Debug, Default)]
 struct QuorumContact(Option<(BootInstant, Duration)>);
 
 impl QuorumContact {
-    /// Takes over what the consensus tells; true when the quorum has been silent too long.
+    /// Records the age reported by consensus. Returns true if the quorum has been unreachable for too long.
     fn is_lost(&mut self, now: BootInstant, age: Option<Duration>) -> bool {
         let known = self
             .0
@@ -178,7 +191,7 @@ impl QuorumContact {
     }
 }
 
-/// Closes readiness while no quorum answers. The gate is closed from the start, until the first answer.
+/// Marks the server as not ready while it has no quorum, including before the first contact.
 pub async fn watch_quorum(
     context: ServerContext,
     readiness: Readiness,
@@ -207,8 +220,8 @@ pub async fn watch_quorum(
     }
 }
 
-/// Holds back readiness until an authority of each kind signs for the first time. Later there is nothing
-/// that another server would do better: all of them have the same authorities.
+/// Marks the server as not ready until an authority of each kind is first active. Later gaps do not affect readiness,
+/// since all servers share the same authorities.
 pub async fn watch_authorities(context: ServerContext, authority_condition: PendingCondition) {
     let mut schedule = schedule(&context, Duration::from_millis(100));
     while schedule.next().await {
@@ -226,8 +239,7 @@ pub async fn watch_authorities(context: ServerContext, authority_condition: Pend
     }
 }
 
-/// Makes the server unready while a clock keeps it from signing: its own, or one that was ahead and took the
-/// cluster's time along.
+/// Marks the server as not ready while its clock is skewed, or the cluster's time was pushed ahead by another clock.
 pub async fn watch_clock(
     context: ServerContext,
     readiness: Readiness,
@@ -268,7 +280,7 @@ fn hold(
     }
 }
 
-/// Closes readiness while issuing is held, and says what an operator has to do.
+/// Marks the server as not ready while issuance is on hold, and logs the operator action required.
 pub async fn watch_issuance_hold(context: ServerContext, readiness: Readiness) {
     let mut gate = None;
     let mut schedule = schedule(&context, Duration::from_secs(1));
@@ -292,7 +304,7 @@ pub async fn watch_issuance_hold(context: ServerContext, readiness: Readiness) {
     }
 }
 
-/// Shows the gauges; `data_dir` is where the server writes.
+/// Periodically updates the gauges, including the free space in `data_dir`.
 pub async fn update_gauges(context: ServerContext, data_dir: PathBuf) {
     let mut schedule = schedule(&context, CHECK_INTERVAL);
     while schedule.next().await {
@@ -402,7 +414,7 @@ mod tests {
         assert!(touch.is_lost(now(), None), "never heard of one");
         assert!(touch.is_lost(now(), Some(QUORUM_SILENCE_MAX)));
         assert!(!touch.is_lost(now(), Some(Duration::ZERO)));
-        // An election forgets the age, and takes less than the silence that counts.
+        // An election resets the age, but is shorter than the limit.
         tokio::time::advance(SECOND * 4).await;
         assert!(!touch.is_lost(now(), None));
         assert!(

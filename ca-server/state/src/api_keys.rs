@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use mintmark_identity::api_key::{API_KEY_SELECTOR_KIND, ApiKey, ApiKeyError, HashedSecret};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::operator::{Operator, OperatorId};
-use mintmark_identity::selector::Selector;
+use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey};
 
 use super::State;
@@ -26,6 +26,18 @@ pub(super) type ApiKeys = BTreeMap<OperatorId, ApiKey>;
 #[must_use]
 pub fn api_key_selector(id: &OperatorId) -> Option<Selector> {
     Selector::new(API_KEY_SELECTOR_KIND, format!("id:{id}")).ok()
+}
+
+/// Returns the selector that every sign-in with an API key has.
+pub(super) fn api_key_flow_selector() -> Option<Selector> {
+    Selector::new("flow", "key").ok()
+}
+
+/// Returns all selectors that a sign-in with this key proves. The privilege model matches grants against the same set.
+#[must_use]
+pub fn api_key_sign_in_selectors(id: &OperatorId) -> Selectors {
+    let own = api_key_selector(id).into_iter();
+    own.chain(api_key_flow_selector()).collect()
 }
 
 impl State {

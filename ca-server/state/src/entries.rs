@@ -28,6 +28,7 @@ use mintmark_proto::mintmark::state::v1::Entry;
 use super::State;
 use super::apply_context::ApplyContext;
 use super::audit::message_sha256;
+use super::changes::objects::entry_diff;
 use super::event::Event;
 use super::format::FORMAT_WITHDRAWALS;
 use super::multimap::SortedMultimap;
@@ -55,6 +56,7 @@ pub(super) struct RegistrationEntries {
     federation_by_parent: BTreeMap<SpiffeId, SortedMultimap<TrustDomain, EntryId>>,
     /// Entries marked `admin` or `downstream`.
     admin_or_downstream: BTreeSet<EntryId>,
+    marked_by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Highest revision that a deleted entry had.
     pub(super) deleted_revision_max: u64,
@@ -127,10 +129,10 @@ impl RegistrationEntries {
             .map(|(_, entry)| entry.as_ref())
     }
 
-    pub(super) fn with_parent(
-        &self,
+    pub(super) fn with_parent<'a>(
+        &'a self,
         parent: &SpiffeId,
-    ) -> impl Iterator<Item = &RegistrationEntry> {
+    ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
         self.by_parent.get(parent).filter_map(|id| self.get(id))
     }
 
@@ -194,7 +196,10 @@ impl RegistrationEntries {
         self.by_spiffe_id.count(id)
     }
 
-    pub(super) fn with_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
+    pub(super) fn with_spiffe_id<'a>(
+        &'a self,
+        id: &SpiffeId,
+    ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
         self.by_spiffe_id.get(id).map(|entry| entry.0.as_ref())
     }
 
@@ -223,6 +228,34 @@ impl RegistrationEntries {
         selector: &Selector,
     ) -> impl Iterator<Item = &RegistrationEntry> {
         self.aliases.get(selector).filter_map(|id| self.get(id))
+    }
+
+    /// Node aliases whose first selector has this kind.
+    pub(super) fn aliases_of_kind(&self, kind: &str) -> impl Iterator<Item = &RegistrationEntry> {
+        let keys = self.aliases.keys().filter(move |key| key.kind() == kind);
+        keys.flat_map(|key| self.aliases_by_first_selector(key))
+    }
+
+    /// The distinct SPIFFE IDs of entries whose path starts with `prefix`, which ends with a slash.
+    pub(super) fn ids_under<'a>(
+        &'a self,
+        domain: &TrustDomain,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = SpiffeId> + use<'a> {
+        // A hyphen is the least character of a path.
+        let first = SpiffeId::from_path(domain, &format!("{prefix}-")).ok();
+        let ids = first.map(|first| self.by_spiffe_id.keys_from(first));
+        let ids = ids.into_iter().flatten();
+        ids.take_while(move |id| id.path().starts_with(prefix))
+            .cloned()
+    }
+
+    pub(super) fn marked_with_spiffe_id<'a>(
+        &'a self,
+        id: &SpiffeId,
+    ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
+        let ids = self.marked_by_spiffe_id.get(id);
+        ids.filter_map(|id| self.get(id))
     }
 
     /// Entries marked `admin` or `downstream`.
@@ -308,6 +341,7 @@ impl RegistrationEntries {
         }
         if entry.admin || entry.downstream {
             self.admin_or_downstream.insert(id.clone());
+            self.marked_by_spiffe_id.insert(&entry.spiffe_id, id);
         }
         for domain in &entry.federates_with {
             self.by_federated_domain.insert(domain, id);
@@ -343,6 +377,7 @@ impl RegistrationEntries {
                 .remove(&(old.parent_id.clone(), at), id);
         }
         self.admin_or_downstream.remove(id);
+        self.marked_by_spiffe_id.remove(&old.spiffe_id, id);
         for domain in &old.federates_with {
             self.by_federated_domain.remove(domain, id);
             if let Some(by_domain) = self.federation_by_parent.get_mut(&old.parent_id) {
@@ -455,18 +490,18 @@ impl State {
         let id = entry.id.clone();
         let old = self.entries.put(entry);
         self.log_entry_change(&id, old.clone());
+        let before = old.as_deref().map(Entry::from);
         if let Some(old) = old {
-            let moved = self.entries.get(&id).is_some_and(|new| {
-                new.parent_id != old.parent_id
-                    || new.spiffe_id != old.spiffe_id
-                    || new.selectors != old.selectors
-            });
+            let moved = self.entries.get(&id).is_some_and(|new| is_moved(&old, new));
             if moved {
                 context.emit(removal(&old));
             }
         }
         context.emit(Event::EntryChanged(id));
-        let leaf = self.entry_change_leaf(context, action, &wire);
+        let leaf = Leaf {
+            change: Some(entry_diff(action, before.as_ref(), Some(&wire))),
+            ..self.with_selectors(entry_leaf(context, action, &wire), &wire)
+        };
         let leaf_index = self.append_leaf(context, leaf);
         ItemResult {
             leaf_index,
@@ -502,7 +537,13 @@ impl State {
         let accepted = witnessed
             .and_then(|()| self.acceptable_update(context, &wire, update.expected_revision));
         match accepted {
-            Ok(entry) => self.store_entry(context, "entry.update", entry),
+            Ok(entry) => {
+                let old = self.entries.get(&entry.id);
+                if old.is_some_and(|old| is_moved(old, &entry)) {
+                    self.unbind_delegations(&entry.id);
+                }
+                self.store_entry(context, "entry.update", entry)
+            }
             Err(refused) => {
                 let leaf = entry_leaf(context, "entry.update", &wire);
                 let leaf_index = self.append_denial(context, leaf, &refused);
@@ -607,6 +648,7 @@ impl State {
             .filter(|id| self.entries.get(id).is_some());
         if let Some(id) = &known {
             self.revoke_secret_access(context, id);
+            self.unbind_delegations(id);
         }
         let Some(old) = known.and_then(|id| self.entries.remove(&id)) else {
             return self.refuse_deletion(context, id, CommandRefusal::no_such_entry());
@@ -616,6 +658,7 @@ impl State {
         let wire = Entry::from(&*old);
         let leaf = Leaf {
             reason: reason.to_owned(),
+            change: Some(entry_diff("entry.delete", Some(&wire), None)),
             ..self.with_selectors(entry_leaf(context, "entry.delete", &wire), &wire)
         };
         let leaf_index = self.append_leaf(context, leaf);
@@ -625,16 +668,6 @@ impl State {
             entry: Some(wire),
             ..ItemResult::default()
         }
-    }
-
-    /// The leaf of an entry that is made or changed.
-    pub(super) fn entry_change_leaf(
-        &self,
-        context: &ApplyContext<'_>,
-        action: &str,
-        entry: &Entry,
-    ) -> Leaf {
-        self.with_selectors(entry_leaf(context, action, entry), entry)
     }
 
     /// Adds the selectors that decide who gets the identity, or got it until now.
@@ -650,6 +683,13 @@ impl State {
         }
         leaf
     }
+}
+
+/// Returns true if an update changes which processes match the entry, or the identity that they get.
+pub(super) fn is_moved(old: &RegistrationEntry, new: &RegistrationEntry) -> bool {
+    new.parent_id != old.parent_id
+        || new.spiffe_id != old.spiffe_id
+        || new.selectors != old.selectors
 }
 
 fn removal(old: &RegistrationEntry) -> Event {

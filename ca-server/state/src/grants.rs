@@ -22,6 +22,8 @@ use mintmark_proto::mintmark::state::v1 as wire;
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::audit::message_sha256;
+use super::changes::diff;
+use super::event::Event;
 use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
@@ -62,6 +64,16 @@ impl Grants {
         under_first
             .filter_map(|id| self.by_id.get(id))
             .filter(move |grant| grant.is_live(now) && grant.is_held_by(caller_selectors))
+    }
+
+    /// Returns the grants that match these selectors, including those that are overdue or not pruned yet.
+    pub(super) fn matching(&self, caller_selectors: &Selectors) -> Vec<&Grant> {
+        let firsts = caller_selectors.iter();
+        let ids = firsts.flat_map(|first| self.by_first.get(first));
+        let grants = ids.filter_map(|id| self.by_id.get(id));
+        grants
+            .filter(|grant| grant.is_held_by(caller_selectors))
+            .collect()
     }
 
     /// Stores a grant and returns the one that it replaces.
@@ -154,6 +166,7 @@ impl State {
         };
         self.check_admins_left(context, grant)?;
         self.drop_grant(context, &id, "");
+        self.end_delegations_without_role(context.now);
         Ok(CommandResult::default())
     }
 
@@ -173,22 +186,13 @@ impl State {
         if old.until.is_some_and(|end| end <= context.now) {
             return Err(CommandRefusal::grant_over(id));
         }
-        let new = Grant {
-            review_by: Some(Timestamp::from_unix_millis(body.review_by_ms)),
-            ..old.clone()
-        };
+        let (action, new) = confirmed_grant(old, body);
         if !new.is_live(context.now) {
             return Err(CommandRefusal::invalid("the next review must be after now"));
         }
-        // A first or earlier review date shortens the grant. Log that as an update, so that it is repeated after a
-        // restore.
-        let action = match new.outlasts(old) {
-            true => "grant.confirm",
-            false => {
-                self.check_admins_left(context, old)?;
-                "grant.update"
-            }
-        };
+        if !new.outlasts(old) {
+            self.check_admins_left(context, old)?;
+        }
         self.approvals.record_grant_change(old, &new, context.now);
         self.store_grant(context, action, new);
         Ok(CommandResult::default())
@@ -240,15 +244,22 @@ impl State {
 
     fn store_grant(&mut self, context: &mut ApplyContext<'_>, action: &str, grant: Grant) {
         let leaf = grant_leaf(context, action, &grant);
+        // Also beforehand, so that a new grant does not revive a delegation whose role has lapsed.
+        self.end_delegations_without_role(context.now);
         self.grants.put(grant);
+        context.emit(Event::PrivilegesChanged);
+        self.end_delegations_without_role(context.now);
         self.append_leaf(context, leaf);
     }
 
     fn drop_grant(&mut self, context: &mut ApplyContext<'_>, id: &GrantId, reason: &str) {
         self.approvals.forget_grant(id);
         if let Some(old) = self.grants.remove(id) {
+            context.emit(Event::PrivilegesChanged);
+            let before = self.grant_fields(&wire::Grant::from(&old));
             let leaf = Leaf {
                 reason: reason.to_owned(),
+                change: Some(diff("grant.end", "", Some(before), None)),
                 ..grant_leaf(context, "grant.end", &old)
             };
             self.append_leaf(context, leaf);
@@ -264,7 +275,20 @@ impl State {
     }
 }
 
-pub(super) fn grant_leaf(context: &ApplyContext<'_>, action: &str, grant: &Grant) -> Leaf {
+/// Returns the audit action and the result of a confirmation. A first or earlier review date shortens the grant. That
+/// is logged as an update, so that it is repeated after a restore.
+fn confirmed_grant(old: &Grant, body: &ConfirmGrant) -> (&'static str, Grant) {
+    let new = Grant {
+        review_by: Some(Timestamp::from_unix_millis(body.review_by_ms)),
+        ..old.clone()
+    };
+    match new.outlasts(old) {
+        true => ("grant.confirm", new),
+        false => ("grant.update", new),
+    }
+}
+
+fn grant_leaf(context: &ApplyContext<'_>, action: &str, grant: &Grant) -> Leaf {
     let wire = wire::Grant::from(grant);
     Leaf {
         grant: Some(GrantChange {

@@ -96,6 +96,11 @@ impl<K: Ord + Clone, V: Ord + Clone> SortedMultimap<K, V> {
         self.0.keys()
     }
 
+    /// Iterates in order over the keys, starting at `first`.
+    pub(super) fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
+        self.0.range(first..).map(|(key, _)| key)
+    }
+
     pub(super) fn count(&self, key: &K) -> usize {
         self.0.get(key).map_or(0, |values| {
             let others = values.others.as_ref().map_or(0, |others| others.len());

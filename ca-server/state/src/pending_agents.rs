@@ -33,7 +33,7 @@ fn concealed(agent: &SpiffeId) -> Option<SpiffeId> {
 }
 
 /// Returns the placeholder ID of the agent for the token with this hash.
-fn name_of_token(domain: &TrustDomain, hash: &[u8; 32]) -> Option<SpiffeId> {
+pub(super) fn name_of_token(domain: &TrustDomain, hash: &[u8; 32]) -> Option<SpiffeId> {
     let name = format!("{PENDING_AGENT_PREFIX}{}", hex::encode(hash));
     SpiffeId::agent_id(domain, JOIN_TOKEN_METHOD, &name).ok()
 }
@@ -104,13 +104,18 @@ impl State {
             || selector.as_ref().is_some_and(selects)
     }
 
-    /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.
-    pub(super) fn entries_of_agent_with_token(&self, hash: &[u8; 32]) -> Vec<&RegistrationEntry> {
+    /// Returns the placeholder ID of this token's agent, and its real ID if it has joined.
+    pub(super) fn agent_ids_of_token(&self, hash: &[u8; 32]) -> Vec<SpiffeId> {
         let domain = self.trust_domain();
         let pending = domain.and_then(|domain| name_of_token(domain, hash));
         let joined = self.nodes.find_by_join_token(hash).cloned();
+        pending.into_iter().chain(joined).collect()
+    }
+
+    /// Returns the child entries and node aliases of this token's agent, whether or not it has joined.
+    pub(super) fn entries_of_agent_with_token(&self, hash: &[u8; 32]) -> Vec<&RegistrationEntry> {
         let mut entries = Vec::new();
-        for name in [pending, joined].into_iter().flatten() {
+        for name in self.agent_ids_of_token(hash) {
             entries.extend(self.entries.with_parent(&name));
             let selector = Selector::new(AGENT_ID_SELECTOR, name.as_str()).ok();
             entries.extend(

@@ -2,15 +2,14 @@
 //!
 //! A command is authorized against the state at its position in the log, so none is accepted after the command that
 //! revoked its permission. An object that the operator cannot see is reported as not found. No role can escalate its
-//! privileges, either through an entry or through a parent that leads to one. The roles are defined in
+//! privileges, either through an entry or through a path in `privilege` that leads to one. The roles are defined in
 //! `mintmark_identity::role`, and `ca-server`'s `policy` authorizes RPCs.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::{Grant, spiffe_id_selector};
+use mintmark_identity::grant::spiffe_id_selector;
 use mintmark_identity::permitted_scopes::{PermittedScopes, ScopedRoles};
 use mintmark_identity::role::{Permission, ScopedRole};
 use mintmark_identity::selector::Selectors;
@@ -19,9 +18,9 @@ use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor::Kind};
 
 use super::State;
 use super::apply_context::ApplyContext;
-use super::authorization::ENTRY_DEPTH_MAX;
 use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use super::operators::operator_selectors;
+use super::privilege::Assigner;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum lifetime of a temporary entry.
@@ -120,6 +119,8 @@ impl State {
         entry: &RegistrationEntry,
         existing: Option<&RegistrationEntry>,
     ) -> Decision<()> {
+        let actor = context.actor;
+        self.check_relayed_entry(actor.source(), actor.allow_roles, entry, existing)?;
         if context
             .roles
             .scopes_for(Permission::GrantPrivileges)
@@ -156,9 +157,9 @@ impl State {
             return Err(CommandRefusal::dns_names());
         }
         for one in [Some(entry), existing].into_iter().flatten() {
-            self.check_harmless(context, one)?;
+            self.check_unprivileged_entry(context, one)?;
         }
-        Ok(())
+        self.check_no_new_path_to_delegation(context, entry, existing)
     }
 
     /// Returns true if these scopes allow creating or updating the entry. A token issuer as the parent needs no scope,
@@ -189,12 +190,13 @@ impl State {
                 &entry.parent_id,
             ));
         }
-        self.check_harmless(context, entry)
+        self.check_unprivileged_entry(context, entry)
     }
 
-    /// Checks that these roles may let nodes join under this alias. A token's creator must keep that permission until
+    /// Checks that the operator may let nodes join under this alias. A token's creator must keep that permission until
     /// the token is used.
-    pub(super) fn check_node_alias(&self, roles: &ScopedRoles, alias: &str) -> Decision<()> {
+    pub(super) fn check_node_alias(&self, by: Assigner<'_>, alias: &str) -> Decision<()> {
+        let roles = by.roles;
         if roles
             .scopes_for(Permission::GrantPrivileges)
             .is_everywhere()
@@ -208,16 +210,7 @@ impl State {
         if id.is_reserved() || !reach.contains_id(&id) {
             return Err(CommandRefusal::alias_outside_scope(id));
         }
-        if self.privileged_ids_and_ancestors().contains(&id) {
-            return Err(CommandRefusal::leads_to_power(id));
-        }
-        match self
-            .ancestors_with_out_of_scope_secrets(roles)
-            .contains(&id)
-        {
-            true => Err(CommandRefusal::leads_to_secret(id)),
-            false => Ok(()),
-        }
+        self.check_may_name_node(by, &id)
     }
 
     /// Returns the roles that a join token depends on, which are those of its creator.
@@ -232,33 +225,13 @@ impl State {
         )
     }
 
-    fn check_harmless(
-        &self,
-        context: &ApplyContext<'_>,
-        entry: &RegistrationEntry,
-    ) -> Decision<()> {
-        if entry.admin || entry.downstream {
-            return Err(CommandRefusal::marked_entry());
-        }
-        if self.is_way_to_power(context, &entry.spiffe_id) {
-            return Err(CommandRefusal::leads_to_power(&entry.spiffe_id));
-        }
-        let ways = context
-            .secret_granting_ids
-            .get_or_init(|| self.ancestors_with_out_of_scope_secrets(&context.roles));
-        match ways.contains(&entry.spiffe_id) {
-            true => Err(CommandRefusal::leads_to_secret(&entry.spiffe_id)),
-            false => Ok(()),
-        }
-    }
-
     /// Refuses to mint an SVID that would let an operator keep a role after losing it.
     pub(super) fn check_mint_grants_no_role(
         &self,
         context: &ApplyContext<'_>,
         id: &SpiffeId,
     ) -> Decision<()> {
-        match context.actor.kind() != Kind::Local && self.is_way_to_power(context, id) {
+        match context.actor.kind() != Kind::Local && self.mint_gives_role(context, id) {
             true => {
                 let detail = format!(
                     "{id} leads to an identity with a role or a mark, so its SVIDs are minted on a server only"
@@ -267,37 +240,5 @@ impl State {
             }
             false => Ok(()),
         }
-    }
-
-    fn is_way_to_power(&self, context: &ApplyContext<'_>, id: &SpiffeId) -> bool {
-        // An entry that passes this check never adds to the set, so it can be cached for the whole command.
-        let ways = context
-            .role_granting_ids
-            .get_or_init(|| self.privileged_ids_and_ancestors());
-        ways.contains(id)
-    }
-
-    /// Returns the identities that are `admin`, `downstream` or hold a role, and their ancestors. An ancestor serves
-    /// its descendants, so it could obtain their privileges.
-    #[must_use]
-    pub fn privileged_ids_and_ancestors(&self) -> BTreeSet<SpiffeId> {
-        let marked = self
-            .entries
-            .admin_or_downstream()
-            .map(|entry| entry.spiffe_id.clone());
-        let granted = self.grants.iter().flat_map(Grant::holder_spiffe_ids);
-        self.with_ancestors(marked.chain(granted).collect())
-    }
-
-    /// Returns these identities and all their ancestors.
-    pub(super) fn with_ancestors(&self, mut ids: BTreeSet<SpiffeId>) -> BTreeSet<SpiffeId> {
-        let mut level: Vec<SpiffeId> = ids.iter().cloned().collect();
-        for _ in 0..ENTRY_DEPTH_MAX {
-            let entries = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
-            let above: BTreeSet<_> = entries.map(|entry| entry.parent_id.clone()).collect();
-            level = above.into_iter().filter(|id| !id.is_reserved()).collect();
-            level.retain(|id| ids.insert(id.clone()));
-        }
-        ids
     }
 }

@@ -28,12 +28,14 @@ use mintmark_proto::mintmark::state::v1::VaultRecord;
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of secrets per cluster. At the maximum value size they take 16 MiB.
 pub const SECRETS_MAX: usize = 1_000;
+/// Maximum number of secrets in the scopes of a tenant who creates another, so that one tenant cannot use up all.
+pub const SECRETS_PER_TENANT_MAX: usize = 250;
 
 /// The metadata of all secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,7 +60,10 @@ impl WorkloadSecrets {
         }
     }
 
-    fn of_entry(&self, id: &EntryId) -> impl Iterator<Item = &WorkloadSecret> {
+    pub(crate) fn of_entry<'a>(
+        &'a self,
+        id: &EntryId,
+    ) -> impl Iterator<Item = &'a WorkloadSecret> + use<'a> {
         let names = self.by_entry.get(id);
         names.filter_map(|name| self.by_name.get(name))
     }
@@ -116,6 +121,7 @@ impl State {
         if self.secrets.by_name.len() >= SECRETS_MAX {
             return Err(CommandRefusal::secrets_full(SECRETS_MAX));
         }
+        self.check_tenant_quota(&context.roles)?;
         let value = body.value.clone().unwrap_or_default();
         self.check_secret_value(&secret, &value)?;
         self.vault.put_record(value);
@@ -126,6 +132,20 @@ impl State {
             leaf_with_subject(context, "secret.create", subject),
         );
         Ok(CommandResult::default())
+    }
+
+    fn check_tenant_quota(&self, roles: &ScopedRoles) -> Decision<()> {
+        let reach = roles.scopes_for(Permission::Register);
+        if self.format_version() < FORMAT_GUARDS || reach.is_everywhere() {
+            return Ok(());
+        }
+        let own = self
+            .secrets()
+            .filter(|one| reach.contains_scope(&one.scope));
+        match own.count() < SECRETS_PER_TENANT_MAX {
+            true => Ok(()),
+            false => Err(CommandRefusal::tenant_secrets_full(SECRETS_PER_TENANT_MAX)),
+        }
     }
 
     pub(super) fn update_secret(
@@ -373,20 +393,6 @@ impl State {
             Some(secret) => Err(CommandRefusal::entry_with_foreign_secret(id, &secret.name)),
             None => Ok(()),
         }
-    }
-
-    /// Returns the ancestors of entries with a secret outside the scope of these roles. An ancestor serves those
-    /// workloads, so it could obtain their secrets.
-    pub(super) fn ancestors_with_out_of_scope_secrets(
-        &self,
-        roles: &ScopedRoles,
-    ) -> BTreeSet<SpiffeId> {
-        let reach = roles.scopes_for(Permission::Register);
-        let secrets = self.secrets.by_name.values();
-        let foreign = secrets.filter(|secret| !reach.contains_scope(&secret.scope));
-        let entries = foreign.flat_map(|secret| &secret.entry_ids);
-        let parents = entries.filter_map(|id| Some(self.entries.get(id)?.parent_id.clone()));
-        self.with_ancestors(parents.filter(|id| !id.is_reserved()).collect())
     }
 }
 

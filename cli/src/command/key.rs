@@ -125,7 +125,8 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
                 label,
                 life_seconds,
             };
-            let made = send_request("make a key", client.create_key(asked)).await?;
+            let call = async |asked| client.create_key(asked).await;
+            let made = send_with_approval(context, "make a key", asked, call).await?;
             hand_out(made, secret_args.write, context)
         }
         KeyCommand::List => {

@@ -6,9 +6,9 @@
 use mintmark_identity::api_key::ApiKeySecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
-use mintmark_state::{State, api_key_selector};
+use mintmark_state::{State, api_key_sign_in_selectors};
 
-use super::{SignInError, selector};
+use super::SignInError;
 
 /// Verifies a secret, and returns the key's selectors and the expiry of that secret.
 ///
@@ -26,6 +26,5 @@ pub fn verify(
     let mut good = key.valid_secrets(now);
     let fits = good.find(|one| one.sha256 == sha256);
     let until = fits.ok_or(SignInError::InvalidApiKey)?.expires_at;
-    let shown = api_key_selector(&secret.id).into_iter();
-    Ok((shown.chain(selector("flow", &["key"])).collect(), until))
+    Ok((api_key_sign_in_selectors(&secret.id), until))
 }

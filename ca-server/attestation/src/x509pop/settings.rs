@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::METHOD;
+use mintmark_state::DEFAULT_SVID_PREFIX;
 use serde::Deserialize;
 
 use crate::ConfigFaultReporter;
@@ -18,7 +19,6 @@ pub(super) const SERIAL_NUMBER_VARIABLE: &str = "SerialNumberHex";
 pub(super) const COMMON_NAME_VARIABLE: &str = "Subject.CommonName";
 
 const DEFAULT_TEMPLATE: &str = "/x509pop/{{ .Fingerprint }}";
-const DEFAULT_SVID_PREFIX: &str = "/spire-exchange";
 
 /// `[attestation.x509pop]`
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -76,6 +76,15 @@ impl X509PopSettings {
         match &self.trusted_nodes {
             TrustedNodes::External { ca_files, .. } => ca_files,
             TrustedNodes::Spiffe(_) => &[],
+        }
+    }
+
+    /// Returns the path prefix of the SVIDs that attest nodes, if the cluster's own SVIDs do.
+    #[must_use]
+    pub fn svid_prefix(&self) -> Option<&str> {
+        match &self.trusted_nodes {
+            TrustedNodes::External { .. } => None,
+            TrustedNodes::Spiffe(svids) => Some(&svids.svid_prefix),
         }
     }
 }
