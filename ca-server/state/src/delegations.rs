@@ -1,33 +1,42 @@
 //! Delegations, with which a user lets a workload obtain tokens on their behalf for one service and a limited time.
 //!
 //! Only the user can create a delegation, and only to a workload within the scope of one of their roles. It ends with
-//! that role or with their session. A restore ends all sessions, so it cannot revive an ended delegation. `issuance`
-//! authorizes the workload's own identity.
+//! that role or with their session. A restore ends all sessions, so it cannot revive an ended delegation.
+//!
+//! From format 7 a delegation is bound to entries, because anyone who may register workloads in the scope can create
+//! another entry with the same SPIFFE ID. An entry that is deleted or moved loses its delegations, and `privilege` guards
+//! the entries above it. `issuance` authorizes the workload's own identity.
 
 mod commands;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::operator::{Operator, OperatorId};
+use mintmark_identity::permitted_scopes::PermittedScopes;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
+use mintmark_proto::mintmark::raft::v1::intent::Subject;
 use mintmark_proto::mintmark::raft::v1::{
     CommandResult, CreateDelegation, EndDelegation, Intent, Refusal,
 };
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
+use super::rights::TRIAL_ENTRY_TTL_MAX;
 
 /// Maximum number of delegations per user.
 pub const DELEGATIONS_PER_PERSON_MAX: usize = 100;
+/// Maximum number of entries that one delegation is bound to.
+const ENTRIES_PER_DELEGATION_MAX: usize = 1_000;
 /// Maximum TTL of a delegated token. It bounds how long the token is usable after the delegation ends.
 pub const DELEGATED_TOKEN_TTL_MAX: Duration = Duration::from_mins(5);
 
@@ -39,6 +48,8 @@ struct Delegation {
     until: Timestamp,
     /// The start of the user's session.
     signed_in_at: Timestamp,
+    /// The entries whose workloads get tokens. Empty before format 7, in which any entry for `program` does.
+    entry_ids: BTreeSet<EntryId>,
 }
 
 impl Delegation {
@@ -57,35 +68,55 @@ impl Delegation {
             audience: self.audience.clone(),
             until_ms: self.until.unix_millis(),
             signed_in_at_ms: self.signed_in_at.unix_millis(),
+            entry_ids: self.entry_ids.iter().map(ToString::to_string).collect(),
         }
     }
 }
 
 /// The delegations of each user who has any.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Delegations(BTreeMap<OperatorId, Vec<Delegation>>);
+pub(super) struct Delegations {
+    by_person: BTreeMap<OperatorId, Vec<Delegation>>,
+    by_entry: SortedMultimap<EntryId, OperatorId>,
+}
 
 impl Delegations {
     fn of_operator(&self, id: &OperatorId) -> &[Delegation] {
-        self.0.get(id).map(Vec::as_slice).unwrap_or_default()
+        self.by_person.get(id).map_or(&[], Vec::as_slice)
+    }
+
+    fn people(&self) -> Vec<OperatorId> {
+        self.by_person.keys().copied().collect()
+    }
+
+    fn push(&mut self, id: OperatorId, delegation: Delegation) {
+        for entry in &delegation.entry_ids {
+            self.by_entry.insert(entry, &id);
+        }
+        self.by_person.entry(id).or_default().push(delegation);
+    }
+
+    fn take(&mut self, id: &OperatorId) -> Vec<Delegation> {
+        let own = self.by_person.remove(id).unwrap_or_default();
+        for entry in own.iter().flat_map(|one| &one.entry_ids) {
+            self.by_entry.remove(entry, id);
+        }
+        own
     }
 
     /// Keeps the user's delegations that match `keep`, and returns the number removed.
     fn retain(&mut self, id: &OperatorId, keep: impl Fn(&Delegation) -> bool) -> usize {
-        let Some(own) = self.0.get_mut(id) else {
-            return 0;
-        };
-        let before = own.len();
-        own.retain(keep);
-        let gone = before.saturating_sub(own.len());
-        if own.is_empty() {
-            self.0.remove(id);
+        let gone = self.of_operator(id).iter().filter(|one| !keep(one)).count();
+        if gone > 0 {
+            for one in self.take(id).into_iter().filter(keep) {
+                self.push(*id, one);
+            }
         }
         gone
     }
 
     pub(super) fn encode(&self) -> Vec<wire::Delegation> {
-        let all = self.0.iter();
+        let all = self.by_person.iter();
         all.flat_map(|(id, own)| own.iter().map(|one| one.to_wire(id)))
             .collect()
     }
@@ -93,13 +124,15 @@ impl Delegations {
     pub(super) fn decode(wire: &[wire::Delegation]) -> Option<Self> {
         let mut all = Self::default();
         for one in wire {
-            let own = all.0.entry(one.operator_id.parse().ok()?).or_default();
-            own.push(Delegation {
+            let entry_ids = one.entry_ids.iter().map(|id| EntryId::parse(&**id).ok());
+            let delegation = Delegation {
                 program: SpiffeId::parse(&one.program).ok()?,
                 audience: one.audience.clone(),
                 until: Timestamp::from_unix_millis(one.until_ms),
                 signed_in_at: Timestamp::from_unix_millis(one.signed_in_at_ms),
-            });
+                entry_ids: entry_ids.collect::<Option<_>>()?,
+            };
+            all.push(one.operator_id.parse().ok()?, delegation);
         }
         Some(all)
     }
@@ -122,7 +155,7 @@ impl State {
             return Err(CommandRefusal::delegations_full(DELEGATIONS_PER_PERSON_MAX));
         }
         self.delegations.retain(&id, |one| !is_same(one));
-        self.delegations.0.entry(id).or_default().push(delegation);
+        self.delegations.push(id, delegation);
         let leaf = leaf_with_subject(context, "delegation.create", body.program.clone());
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
@@ -154,11 +187,113 @@ impl State {
             ));
         }
         Ok(Delegation {
+            entry_ids: self.entries_to_bind(context, &program, &body.entry_ids)?,
             program,
             audience: body.audience.clone(),
             until,
             signed_in_at: person.signed_in_at,
         })
+    }
+
+    /// Returns the entries that the user named, or else the default ones.
+    fn entries_to_bind(
+        &self,
+        context: &ApplyContext<'_>,
+        program: &SpiffeId,
+        named: &[String],
+    ) -> Decision<BTreeSet<EntryId>> {
+        if self.format_version() < FORMAT_GUARDS {
+            return Ok(BTreeSet::new());
+        }
+        let is_eligible = |entry: &RegistrationEntry| {
+            entry.spiffe_id == *program && entry.is_live(context.now) && context.can_see(entry)
+        };
+        let find = |id: &String| {
+            let entry = EntryId::parse(&**id).ok().and_then(|id| self.entry(&id));
+            let entry = entry.filter(|entry| is_eligible(entry));
+            entry
+                .map(|entry| entry.id.clone())
+                .ok_or_else(|| CommandRefusal::not_entry_of_program(id, program))
+        };
+        let ids = match named {
+            [] => self.default_entries(program, context.now, is_eligible),
+            named => named.iter().map(find).collect::<Decision<_>>()?,
+        };
+        match ids.len() {
+            0 => Err(CommandRefusal::no_program(program)),
+            1..=ENTRIES_PER_DELEGATION_MAX => Ok(ids),
+            _ => Err(CommandRefusal::too_many_delegated_entries(
+                program,
+                ENTRIES_PER_DELEGATION_MAX,
+            )),
+        }
+    }
+
+    /// Returns the program's eligible entries. Any developer in the scope can add a temporary entry in advance, so those
+    /// count only if the program has no others.
+    fn default_entries(
+        &self,
+        program: &SpiffeId,
+        now: Timestamp,
+        is_eligible: impl Fn(&RegistrationEntry) -> bool,
+    ) -> BTreeSet<EntryId> {
+        let trial_end = now.saturating_add(TRIAL_ENTRY_TTL_MAX);
+        let is_temporary =
+            |entry: &RegistrationEntry| entry.expires_at.is_some_and(|end| end <= trial_end);
+        let entries = || self.entries.with_spiffe_id(program);
+        let has_lasting = entries().any(|entry| !is_temporary(entry));
+        let chosen = entries().filter(|entry| !(has_lasting && is_temporary(entry)));
+        let chosen = chosen.filter(|entry| is_eligible(entry));
+        chosen.map(|entry| entry.id.clone()).collect()
+    }
+
+    /// Binds the delegations of earlier formats as if they were created now, and ends those without an entry or a role.
+    pub(super) fn bind_delegations_to_entries(&mut self, now: Timestamp) {
+        for id in self.delegations.people() {
+            for mut one in self.delegations.take(&id) {
+                one.entry_ids = self.default_entries(&one.program, now, |entry| entry.is_live(now));
+                if (1..=ENTRIES_PER_DELEGATION_MAX).contains(&one.entry_ids.len()) {
+                    self.delegations.push(id, one);
+                }
+            }
+        }
+        self.end_delegations_without_role(now);
+    }
+
+    /// Removes an entry from all delegations, and ends those that have no other.
+    pub(super) fn unbind_delegations(&mut self, entry: &EntryId) {
+        let people: Vec<_> = self.delegations.by_entry.get(entry).copied().collect();
+        for id in people {
+            for mut one in self.delegations.take(&id) {
+                one.entry_ids.remove(entry);
+                if !one.entry_ids.is_empty() {
+                    self.delegations.push(id, one);
+                }
+            }
+        }
+    }
+
+    /// Ends the delegations that no role of their user covers, so that a later role does not revive them.
+    pub(super) fn end_delegations_without_role(&mut self, now: Timestamp) {
+        for id in self.delegations.people() {
+            self.end_own_delegations_without_role(&id, now);
+        }
+    }
+
+    pub(super) fn end_own_delegations_without_role(&mut self, id: &OperatorId, now: Timestamp) {
+        if self.format_version() < FORMAT_GUARDS || self.delegations.of_operator(id).is_empty() {
+            return;
+        }
+        let reach = self.delegable_scopes(id, now);
+        self.delegations
+            .retain(id, |one| reach.contains_id(&one.program));
+    }
+
+    fn delegable_scopes(&self, id: &OperatorId, now: Timestamp) -> PermittedScopes {
+        let domain = self.trust_domain();
+        let roles = domain.map(|domain| self.roles_by_id(&SpiffeId::operator_id(domain, id), now));
+        let roles = roles.unwrap_or_default();
+        roles.scopes_for(Permission::RegisterTemporarily)
     }
 
     pub(super) fn end_delegation(
@@ -208,10 +343,17 @@ impl State {
     fn is_delegated(&self, now: Timestamp, intent: &Intent, program: &SpiffeId) -> Option<bool> {
         let id = SpiffeId::parse(&intent.on_behalf_of).ok()?;
         let person = self.operator(&id.operator()?)?;
+        let entry = match &intent.subject {
+            Some(Subject::Entry(subject)) => EntryId::parse(&*subject.id).ok(),
+            _ => None,
+        };
         let is_asked = |one: &Delegation| {
             let audience = Audience::new([one.audience.as_str()]);
             let hash = audience.map(|audience| audience.sha256().to_vec());
-            one.program == *program && hash.is_ok_and(|hash| hash == intent.audience_sha256)
+            one.program == *program
+                && hash.is_ok_and(|hash| hash == intent.audience_sha256)
+                && (one.entry_ids.is_empty()
+                    || entry.as_ref().is_some_and(|id| one.entry_ids.contains(id)))
         };
         let own = self.delegations.of_operator(&person.id).iter();
         let mut live = own.filter(|one| one.is_live(person, now));
@@ -224,12 +366,45 @@ impl State {
 
     /// Removes delegations that have ended.
     pub(super) fn prune_delegations(&mut self, now: Timestamp) {
-        let operators = &self.operators;
-        self.delegations.0.retain(|id, own| {
-            let person = operators.get(id);
-            own.retain(|one| person.is_some_and(|person| one.is_live(person, now)));
-            !own.is_empty()
-        });
+        for id in self.delegations.people() {
+            let person = self.operators.get(&id);
+            let is_live = |one: &Delegation| person.is_some_and(|person| one.is_live(person, now));
+            self.delegations.retain(&id, is_live);
+        }
+        self.end_delegations_without_role(now);
+    }
+
+    /// Iterates over the users with a live delegation to this entry.
+    pub(super) fn delegators_of<'a>(
+        &'a self,
+        entry: &EntryId,
+    ) -> impl Iterator<Item = &'a OperatorId> {
+        let people = self.delegations.by_entry.get(entry);
+        people.filter(move |id| {
+            self.live_delegations(id)
+                .any(|one| one.entry_ids.contains(entry))
+        })
+    }
+
+    /// Iterates over the entries of all live delegations, each with its user.
+    pub(super) fn delegated_entries(&self) -> impl Iterator<Item = (&EntryId, &OperatorId)> {
+        self.delegations.by_person.keys().flat_map(|id| {
+            let entries = self.live_delegations(id).flat_map(|one| &one.entry_ids);
+            entries.map(move |entry| (entry, id))
+        })
+    }
+
+    /// Iterates over the users with a live delegation to this SPIFFE ID.
+    pub(super) fn delegators_to(&self, program: &SpiffeId) -> impl Iterator<Item = &OperatorId> {
+        let people = self.delegations.by_person.keys();
+        people.filter(move |id| self.live_delegations(id).any(|one| one.program == *program))
+    }
+
+    /// The user's delegations that were live at the last command.
+    fn live_delegations(&self, id: &OperatorId) -> impl Iterator<Item = &Delegation> {
+        let person = self.operators.get(id);
+        let own = self.delegations.of_operator(id).iter();
+        own.filter(move |one| person.is_some_and(|person| one.is_live(person, self.now)))
     }
 }
 
@@ -242,7 +417,8 @@ impl State {
             return Vec::new();
         };
         let own = self.delegations.of_operator(id).iter();
-        let live = own.filter(|one| one.is_live(person, now));
+        let reach = self.delegable_scopes(id, now);
+        let live = own.filter(|one| one.is_live(person, now) && reach.contains_id(&one.program));
         live.map(|one| one.to_wire(id)).collect()
     }
 

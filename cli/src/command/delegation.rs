@@ -34,6 +34,10 @@ Example:
         /// When the delegation expires, such as 2h (default: when your session ends).
         #[arg(long, value_name = "TIME")]
         until: Option<EndTime>,
+        /// Delegate only to this entry of the workload; repeatable (default: its current entries, without temporary
+        /// ones if it has others).
+        #[arg(long = "entry", value_name = "ENTRY_ID")]
+        entry_ids: Vec<String>,
     },
     /// List the workloads that may act on your behalf.
     #[command(after_help = "Example:\n  mintmark delegation list")]
@@ -55,6 +59,7 @@ struct DelegationDocument {
     program: String,
     audience: String,
     until: String,
+    entry_ids: Vec<String>,
 }
 
 impl From<wire::Delegation> for DelegationDocument {
@@ -63,13 +68,14 @@ impl From<wire::Delegation> for DelegationDocument {
             program: wire.program,
             audience: wire.audience,
             until: Timestamp::from_unix_millis(wire.until_ms).to_string(),
+            entry_ids: wire.entry_ids,
         }
     }
 }
 
 impl TableRow for DelegationDocument {
     fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["PROGRAM", "AUDIENCE", "UNTIL"]
+        vec!["PROGRAM", "AUDIENCE", "UNTIL", "ENTRIES"]
     }
 
     fn cells(&self, _wide: bool) -> Vec<String> {
@@ -77,6 +83,7 @@ impl TableRow for DelegationDocument {
             self.program.clone(),
             self.audience.clone(),
             self.until.clone(),
+            self.entry_ids.join(", "),
         ]
     }
 }
@@ -88,12 +95,14 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             program,
             audience,
             until,
+            entry_ids,
         } => {
             let until = until.map(|end| end.resolve(context.now()));
             let asked = wire::CreateDelegationRequest {
                 program: program.to_string(),
                 audience,
                 until_ms: until.map_or(0, Timestamp::unix_millis),
+                entry_ids,
             };
             let made = send_request("delegate", client.create_delegation(asked)).await;
             let made = made.map_err(name_sign_in)?;
@@ -150,6 +159,7 @@ fn print_created(made: wire::CreateDelegationResponse, context: &Context) -> Res
         ("program", delegation.program.clone()),
         ("audience", delegation.audience.clone()),
         ("until", delegation.until.clone()),
+        ("entries", delegation.entry_ids.join(", ")),
         ("it gets a token by", fetch),
     ];
     let document = Created {

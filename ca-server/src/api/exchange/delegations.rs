@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::{CreateDelegation, EndDelegation, comman
 use super::ExchangeService;
 use crate::policy::Permit;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_WITHDRAWALS, State};
+use crate::state::State;
 
 impl ExchangeService {
     pub(super) async fn delegate(
@@ -19,12 +19,12 @@ impl ExchangeService {
         request: wire::CreateDelegationRequest,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<wire::CreateDelegationResponse, ApiError> {
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let actor = permit.actor();
         let body = command::Body::CreateDelegation(CreateDelegation {
             program: request.program.clone(),
             audience: request.audience.clone(),
             until_ms: request.until_ms,
+            entry_ids: request.entry_ids.clone(),
         });
         self.guard
             .propose(actor.clone(), body, idempotency_key)
@@ -58,7 +58,6 @@ impl ExchangeService {
         request: wire::EndDelegationRequest,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<(), ApiError> {
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
         let wire::EndDelegationRequest { program, audience } = request;
         let body = command::Body::EndDelegation(EndDelegation { program, audience });
         let actor = permit.actor().clone();

@@ -6,11 +6,11 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::intent::Kind;
 use mintmark_proto::mintmark::raft::v1::{
     BeginEpoch, CreateDelegation, DeleteEntries, EndDelegation, EndSession, Intent, ItemResult,
-    PruneExpired, Refusal,
+    PruneExpired, RaiseFormat, Refusal,
 };
 use mintmark_proto::mintmark::state::v1::{Entry, LogKey, Role};
 use mintmark_state::testing::*;
-use mintmark_state::{DELEGATIONS_PER_PERSON_MAX, State};
+use mintmark_state::{DELEGATIONS_PER_PERSON_MAX, FORMAT_GUARDS, State};
 use mintmark_tlog::note::NoteSigner;
 
 const AGENT: &str = "/spire/agent/test/a";
@@ -26,7 +26,10 @@ struct DelegationTest {
 
 impl DelegationTest {
     fn new() -> Self {
-        let mut cluster = TestCluster::with_governance();
+        Self::in_cluster(TestCluster::with_governance())
+    }
+
+    fn in_cluster(mut cluster: TestCluster) -> Self {
         let tenant = grant(1, &["group:acme"], Role::Tenant, "/acme");
         cluster.accept(local_actor(), put_grant(tenant));
         let assistant = Entry {
@@ -86,7 +89,7 @@ fn delegate(path: &str, audience: &str) -> Body {
     Body::CreateDelegation(CreateDelegation {
         program: spiffe_id_text(path),
         audience: audience.into(),
-        until_ms: 0,
+        ..CreateDelegation::default()
     })
 }
 
@@ -247,6 +250,7 @@ fn a_delegation_ends_in_time_and_is_forgotten() {
         program,
         audience: MAIL.into(),
         until_ms,
+        entry_ids: Vec::new(),
     };
     test.accept(Body::CreateDelegation(body));
     let person = id_from_byte(PERSON).parse().unwrap();
@@ -262,6 +266,123 @@ fn a_delegation_ends_in_time_and_is_forgotten() {
     let body = Body::PruneExpired(PruneExpired {});
     test.cluster.accept(server_actor(1), body);
     test.refuse(end(MAIL), Refusal::NotFound);
+}
+
+fn bound_entries(test: &DelegationTest) -> Vec<Vec<String>> {
+    let person = id_from_byte(PERSON).parse().unwrap();
+    let state = &test.cluster.state;
+    let own = state.delegations_of(&person, test.cluster.timestamp());
+    own.into_iter().map(|one| one.entry_ids).collect()
+}
+
+fn assistant(uid: u32) -> Entry {
+    entry("assistant", AGENT, ASSISTANT, &[&format!("unix:uid:{uid}")])
+}
+
+fn delete_assistant(test: &mut DelegationTest) {
+    let ids = vec!["assistant".to_owned()];
+    let body = Body::DeleteEntries(DeleteEntries { ids });
+    test.cluster.accept(local_actor(), body);
+}
+
+#[test]
+fn a_later_entry_with_the_same_id_gets_no_tokens() {
+    let mut test = DelegationTest::new();
+    test.accept(delegate(ASSISTANT, MAIL));
+    test.cluster
+        .create(entry("twin", AGENT, ASSISTANT, &["unix:uid:666"]));
+    let twin = test.cluster.entry_intent(AGENT, "twin").subject;
+    let item = test.act(|intent| intent.subject = twin);
+    assert_eq!(item.refusal(), Refusal::NotAuthorized);
+    assert!(test.can_act());
+}
+
+#[test]
+fn a_temporary_entry_is_bound_only_if_it_is_named_or_alone() {
+    let mut test = DelegationTest::new();
+    test.cluster.create(Entry {
+        expires_at_seconds: (test.cluster.now + HOUR) / 1000,
+        ..entry("trial", AGENT, ASSISTANT, &["unix:uid:666"])
+    });
+    test.cluster
+        .create(entry("other", AGENT, "/acme/other", &["unix:uid:1"]));
+    test.accept(delegate(ASSISTANT, MAIL));
+    assert_eq!(bound_entries(&test), [["assistant"]]);
+    let only = |id: &str| {
+        Body::CreateDelegation(CreateDelegation {
+            program: spiffe_id_text(ASSISTANT),
+            audience: MAIL.into(),
+            until_ms: 0,
+            entry_ids: vec![id.into()],
+        })
+    };
+    test.refuse(only("other"), Refusal::NotFound);
+    test.accept(only("trial"));
+    assert_eq!(bound_entries(&test), [["trial"]]);
+    assert!(!test.can_act());
+    delete_assistant(&mut test);
+    test.accept(delegate(ASSISTANT, MAIL));
+    assert_eq!(bound_entries(&test), [["trial"]]);
+}
+
+#[test]
+fn a_delegation_does_not_return_with_its_entry_or_role() {
+    type Change = fn(&mut DelegationTest);
+    let changes: [(&str, Change); 4] = [
+        ("the entry is deleted and created again", |test| {
+            delete_assistant(test);
+            test.cluster.create(assistant(7));
+        }),
+        ("the entry is moved", |test| {
+            let body = crate::privilege::update(assistant(666));
+            test.cluster.accept(local_actor(), body);
+        }),
+        ("the grant ends and is created again", |test| {
+            test.cluster.accept(local_actor(), end_grant(1));
+            let again = grant(1, &["group:acme"], Role::Tenant, "/acme");
+            test.cluster.accept(local_actor(), put_grant(again));
+        }),
+        ("the grant expires and is extended", |test| {
+            let mut tenant = grant(1, &["group:acme"], Role::Tenant, "/acme");
+            for until_ms in [test.cluster.now + MINUTE, 0] {
+                tenant.until_ms = until_ms;
+                let body = put_grant(tenant.clone());
+                test.cluster.accept(local_actor(), body);
+                test.cluster.sleep(2 * MINUTE);
+            }
+        }),
+    ];
+    for (what, change) in changes {
+        let mut test = DelegationTest::new();
+        test.accept(delegate(ASSISTANT, MAIL));
+        change(&mut test);
+        assert!(!test.can_act() && bound_entries(&test).is_empty(), "{what}");
+    }
+    let mut test = DelegationTest::new();
+    test.accept(delegate(ASSISTANT, MAIL));
+    let body = crate::privilege::update(assistant(7));
+    test.cluster.accept(local_actor(), body);
+    assert!(test.can_act(), "a change of the TTL moves nothing");
+}
+
+#[test]
+fn raising_the_format_binds_existing_delegations() {
+    let mut test = DelegationTest::in_cluster(crate::privilege::governed(FORMAT_GUARDS - 1));
+    test.cluster
+        .create(entry("gone", AGENT, "/acme/gone", &["unix:uid:1"]));
+    test.accept(delegate(ASSISTANT, MAIL));
+    test.accept(delegate("/acme/gone", MAIL));
+    let ids = vec!["gone".to_owned()];
+    let delete = Body::DeleteEntries(DeleteEntries { ids });
+    test.cluster.accept(local_actor(), delete);
+    assert_eq!(bound_entries(&test), [[""; 0]; 2]);
+    let format = FORMAT_GUARDS;
+    let raise = Body::RaiseFormat(RaiseFormat { format });
+    test.cluster.accept(server_actor(1), raise);
+    assert_eq!(bound_entries(&test), [["assistant"]]);
+    assert!(test.can_act());
+    let copy = State::decode(&test.cluster.state.encode()).unwrap();
+    assert_eq!(copy, test.cluster.state);
 }
 
 #[test]
