@@ -1,0 +1,166 @@
+//! No single party reaches more than the threat model allows, whatever commands it sends.
+//!
+//! An attacker sends a seeded random sequence of commands. After each accepted one, the `oracle` uses all of the
+//! attacker's credentials on a copy of the cluster. The oracle never asks the privilege model, so it detects its gaps.
+
+mod attack;
+mod oracle;
+pub mod world;
+
+use std::collections::BTreeSet;
+
+use mintmark_proto::mintmark::raft::v1::Refusal;
+use mintmark_state::testing::*;
+use mintmark_state::{Holder, Privilege, State, Target, command_name};
+
+use self::attack::{Attack, Expectation};
+use self::oracle::Loot;
+use self::world::{Attacker, IDS, Variant, World};
+
+const SEEDS: u64 = 45;
+const COMMANDS_PER_SEED: usize = 70;
+
+/// The documented reach of each attacker.
+fn is_allowed(attacker: Attacker, loot: &Loot) -> bool {
+    let is_in = |path: &str, scope: &&str| path.starts_with(&format!("{scope}/"));
+    match (loot, attacker) {
+        (Loot::Identity(_), Attacker::Admin | Attacker::Resource)
+        | (Loot::Secret(_), Attacker::Admin) => true,
+        (Loot::Identity(path), _) => world::SCOPES.iter().any(|scope| is_in(path, scope)),
+        (Loot::Secret(scope), Attacker::Tenant) => world::SCOPES.contains(&scope.as_str()),
+        _ => false,
+    }
+}
+
+/// Runs all seeds, and returns the names of the commands that were accepted at least once.
+fn attack_as(attacker: Attacker) -> BTreeSet<&'static str> {
+    let worlds = Variant::ALL.map(World::new);
+    let mut accepted = BTreeSet::new();
+    for (seed, start) in (0..SEEDS).zip(worlds.iter().cycle()) {
+        let (mut world, mut attack) = (start.clone(), Attack::new(seed));
+        // Approvals would stop most attempts before the checks of scopes see them.
+        if matches!(attacker, Attacker::Tenant | Attacker::Developer) && seed % 4 != 0 {
+            world.disable_approvals();
+        }
+        let actor = world.actor(attacker);
+        for step in 0..COMMANDS_PER_SEED {
+            world.cluster.sleep(1_000);
+            let (body, expectation) = attack.next_command(&world);
+            let result = world.cluster.apply(actor.clone(), body.clone()).result;
+            let place = format!("{attacker:?}, seed {seed}, step {step}: {body:?}");
+            if expectation == Expectation::Unauthorized {
+                use Refusal::{ApprovalNeeded, NotAuthorized, OutOfRole};
+                let refusal = result.refusal();
+                let is_stopped = matches!(refusal, ApprovalNeeded | NotAuthorized | OutOfRole);
+                assert!(is_stopped, "{refusal:?} by {place}");
+            }
+            let mut items = result.items.iter();
+            let has_effect = result.refusal() == Refusal::Unspecified
+                && (result.items.is_empty()
+                    || items.any(|item| item.refusal() == Refusal::Unspecified));
+            if !has_effect {
+                continue;
+            }
+            accepted.insert(command_name(&body));
+            world.record_credentials(&body);
+            if attack.chance(4) {
+                world.join_with_tokens();
+            }
+            for loot in oracle::plunder(start, &world) {
+                assert!(is_allowed(attacker, &loot), "{loot:?} by {place}");
+            }
+        }
+    }
+    accepted
+}
+
+/// A test in which every command is refused would prove nothing.
+fn assert_accepted(accepted: &BTreeSet<&str>, names: &str) {
+    for name in names.split(' ') {
+        assert!(accepted.contains(name), "{name} is not in {accepted:?}");
+    }
+}
+
+#[test]
+fn one_admin_gets_no_role_mark_or_delegation_while_approvals_are_on() {
+    let names = "CreateEntries UpdateEntries CreateJoinToken CreateApiKey RotateApiKey \
+                 ChangeSecretAccess OpenRequest EndGrant";
+    assert_accepted(&attack_as(Attacker::Admin), names);
+}
+
+#[test]
+fn a_tenant_gets_only_the_identities_and_secrets_of_its_scopes() {
+    let names = "CreateEntries UpdateEntries CreateJoinToken ChangeSecretAccess";
+    assert_accepted(&attack_as(Attacker::Tenant), names);
+}
+
+#[test]
+fn a_developer_gets_only_the_identities_of_its_scopes() {
+    assert_accepted(&attack_as(Attacker::Developer), "CreateEntries");
+}
+
+#[test]
+fn a_resource_gets_only_identities_without_privileges() {
+    let names = "CreateEntries UpdateEntries DeleteEntries";
+    assert_accepted(&attack_as(Attacker::Resource), names);
+}
+
+/// The admin socket is not restricted, so its commands build arbitrary graphs, and the oracle must notice.
+#[test]
+fn the_oracle_finds_each_kind_of_loot_and_both_directions_of_the_model_agree() {
+    let worlds = Variant::ALL.map(World::new);
+    let mut found = BTreeSet::new();
+    for (seed, start) in (0..SEEDS).zip(worlds.iter().cycle()) {
+        let (mut world, mut attack) = (start.clone(), Attack::new(seed));
+        for _ in 0..COMMANDS_PER_SEED {
+            let (body, expectation) = attack.next_command(&world);
+            if expectation == Expectation::Unauthorized {
+                continue;
+            }
+            let result = world.cluster.apply(local_actor(), body.clone()).result;
+            if result.refusal() == Refusal::Unspecified {
+                world.record_credentials(&body);
+            }
+        }
+        found.extend(oracle::plunder(start, &world).iter().map(Loot::kind));
+        assert_directions_agree(&world.cluster.state, seed);
+    }
+    let kinds = ["delegation", "identity", "power", "role", "secret"];
+    assert_eq!(found, kinds.into());
+}
+
+fn assert_directions_agree(state: &State, seed: u64) {
+    let kinds: [fn(&Privilege<'_>) -> bool; 4] = [
+        |one| matches!(one, Privilege::Role(_)),
+        |one| matches!(one, Privilege::Mark(_)),
+        |one| matches!(one, Privilege::Secret(_)),
+        |one| matches!(one, Privilege::Delegation(_)),
+    ];
+    let leading_to_roles = state.ids_leading_to_roles();
+    let agents = [world::OWN_AGENT, world::HONEST_AGENT];
+    for id in IDS.iter().chain(&agents).map(|path| test_spiffe_id(path)) {
+        let holder = Holder::Identity(&id);
+        for kind in kinds {
+            let expected = state.privileges_of(holder).any(|one| kind(&one));
+            let found = state.find_privilege(holder, kind);
+            assert_eq!(found.is_some(), expected, "seed {seed}: {id}");
+        }
+        // An upward walk cannot list an exchangeable ID that no entry gives.
+        if state.entries_by_spiffe_id(&id).next().is_none() && !id.is_agent() {
+            continue;
+        }
+        let has_role = state.privileges_of(holder).any(|one| one.is_role_or_mark());
+        let is_listed = leading_to_roles.contains(&id);
+        assert_eq!(is_listed, has_role && !id.is_agent(), "seed {seed}: {id}");
+        let below: BTreeSet<_> = state.identities_of(holder).collect();
+        for target in IDS.map(test_spiffe_id).iter().filter(|one| **one != id) {
+            let mut steps = state.steps_to(Target::Identity(target));
+            let is_above = steps.any(|step| step.from == id);
+            assert_eq!(
+                is_above,
+                below.contains(target),
+                "seed {seed}: {id} to {target}"
+            );
+        }
+    }
+}
