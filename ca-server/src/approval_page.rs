@@ -1,10 +1,10 @@
-//! Where people approve with an authenticator: `/approve/REQUEST` and `/authenticator` of the HTTP listener.
+//! The WebAuthn approval pages of the HTTP listener: `/approve/REQUEST` and `/authenticator`.
 //!
-//! Always: nobody signs in, and there is no cookie: the signature says who approves, so there is no session that another site
-//! could use. The words are made from the bytes whose hash is signed. Only whoever knows the random ID of a request sees it. The
-//! page does not exist unless an admin has said where it is.
-//!
-//! Not here: whether the signature counts, which `apply()` decides on every server.
+//! - There is no sign-in or cookie for another site to abuse. The signature identifies the approver, and `apply()`
+//!   verifies it on every server.
+//! - The displayed text is derived from the bytes whose hash is signed.
+//! - Viewing a request requires its random ID.
+//! - The pages are disabled until an admin configures their origin.
 
 use std::sync::Arc;
 
@@ -34,13 +34,13 @@ use crate::policy::Caller;
 use crate::request::error::ApiError;
 use crate::server_context::ServerContext;
 use crate::state::State;
-use crate::state::describe_action;
+use crate::state::describe_request;
 use crate::status_page::html::HtmlWriter;
 use crate::status_page::{content_security_policy, to_page_response};
 
 const STYLE: &str = include_str!("approval_page/style.css");
 const SCRIPT: &str = include_str!("approval_page/sign.js");
-/// The longest signature with what it is over.
+/// Maximum size of a submitted assertion.
 const BODY_MAX: usize = 16 * 1024;
 
 struct ApprovalPages {
@@ -48,7 +48,6 @@ struct ApprovalPages {
     policy: String,
 }
 
-/// The routes of the pages.
 pub fn approval_router(context: ServerContext) -> Router {
     let pages = ApprovalPages {
         context,
@@ -61,7 +60,7 @@ pub fn approval_router(context: ServerContext) -> Router {
         .with_state(Arc::new(pages))
 }
 
-/// What an authenticator answered, as the page sends it.
+/// An authenticator's assertion, as submitted by the page.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SignedForm {
@@ -83,13 +82,13 @@ impl SignedForm {
     }
 }
 
-/// For whom an authenticator is added.
+/// The operator for whom an authenticator is registered.
 #[derive(Deserialize)]
 struct RegistrationQuery {
     operator: String,
 }
 
-/// Why a page is not shown, or takes no signature.
+/// A failure to show a page or accept a signature.
 struct PageError(ApiError);
 
 impl From<ApiError> for PageError {
@@ -117,7 +116,7 @@ fn missing(item_name: &str) -> ApiError {
 }
 
 impl ApprovalPages {
-    /// Counts a question of somebody without an identity.
+    /// Rate-limits an unauthenticated request, and returns its caller and the page's origin.
     fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPageOrigin), ApiError> {
         let source = match &info.peer {
             ConnectionPeer::Tcp(address) => address.ip().to_string(),
@@ -138,7 +137,7 @@ impl ApprovalPages {
     }
 }
 
-/// The beginning of a page, up to the attributes of its main element.
+/// Writes the start of a page, up to the attributes of its main element.
 fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -> HtmlWriter {
     let mut html = HtmlWriter::default();
     html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
@@ -153,7 +152,7 @@ fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -
     html
 }
 
-/// The end of a page, with its button.
+/// Writes the end of a page, with its button.
 fn end(html: &mut HtmlWriter, button: &'static str) {
     html.markup("<button type=\"button\">")
         .markup(button)
@@ -177,7 +176,7 @@ async fn show_request(
     };
     let found = found.filter(waits);
     let (request, action) = found.ok_or_else(|| missing("a request that waits for an approval"))?;
-    let words = describe_action(&request.action);
+    let words = describe_request(&request.action, &request.changes);
     let words = words.ok_or_else(|| missing("a description of the request in this release"))?;
     let mut html = begin("Approve", &page, &action);
     html.markup("\"><h1>");

@@ -251,7 +251,9 @@ impl Oracle {
     /// The longest log that a server gave, decoded.
     pub fn longest_log(&self) -> impl Iterator<Item = Leaf> {
         let longest = self.leaves.values().max_by_key(|leaves| leaves.len());
-        longest.into_iter().flatten().map(|leaf| decode_leaf(leaf))
+        let leaves = longest.into_iter().flatten().map(|leaf| decode_leaf(leaf));
+        // These are the rest of the previous event, not events of their own.
+        leaves.filter(|leaf| !leaf.action.ends_with(".continued"))
     }
 
     /// An operator begins to ask.

@@ -40,6 +40,8 @@ pub struct ActionStatement<'a> {
     pub expires_at: Timestamp,
     /// The encoded command.
     pub action: &'a [u8],
+    /// The encoded before-and-after diff. It is empty for requests that were opened before format 7.
+    pub changes: &'a [u8],
 }
 
 /// The approval's signature is invalid.
@@ -48,7 +50,8 @@ pub struct ActionStatement<'a> {
 pub struct ApprovalError;
 
 impl ActionStatement<'_> {
-    /// Returns the SHA-256 of all fields, each prefixed with its length.
+    /// Returns the SHA-256 of all fields, each prefixed with its length. Empty `changes` are omitted, so that earlier
+    /// approvals still verify.
     #[must_use]
     pub fn sha256(&self) -> [u8; 32] {
         let epoch = self.epoch.to_be_bytes();
@@ -66,21 +69,13 @@ impl ActionStatement<'_> {
             self.action,
         ];
         let mut hasher = Sha256::new();
-        for field in fields {
+        let changes = Some(self.changes).filter(|changes| !changes.is_empty());
+        for field in fields.into_iter().chain(changes) {
             hasher.update((field.len() as u64).to_be_bytes());
             hasher.update(field);
         }
         hasher.finalize().into()
     }
-}
-
-/// Returns a short code that users compare to confirm that two screens show the same action.
-#[must_use]
-pub fn short_action_code(action_sha256: &[u8; 32]) -> String {
-    let digits = hex::encode(action_sha256);
-    let (first, rest) = digits.split_at(4);
-    let (second, _) = rest.split_at(4);
-    format!("{first}-{second}")
 }
 
 /// Signs an approval of the action with this hash.
@@ -126,6 +121,7 @@ mod tests {
         reason: "its key leaked",
         expires_at: Timestamp::from_unix_millis(1_795_518_000_000),
         action: &[1, 2, 3],
+        changes: &[],
     };
 
     #[test]
@@ -176,6 +172,15 @@ mod tests {
             },
             ActionStatement {
                 action: &[1, 2, 4],
+                ..STATEMENT
+            },
+            ActionStatement {
+                action: &[1, 2],
+                changes: &[3],
+                ..STATEMENT
+            },
+            ActionStatement {
+                changes: &[3],
                 ..STATEMENT
             },
         ];

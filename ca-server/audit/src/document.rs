@@ -10,7 +10,7 @@ use mintmark_identity::spiffe_id::OPERATOR_PREFIX;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_state::DECISION_DENIED;
 use prost::Message as _;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::sink::LastDeliveredLeaf;
@@ -89,6 +89,48 @@ pub struct LeafDocument {
     approval: Option<ApprovalDocument>,
     #[serde(skip_serializing_if = "Option::is_none")]
     federation: Option<FederationDocument>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    change: Option<ChangeDocument>,
+}
+
+/// The before-and-after diff of an audit event.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChangeDocument {
+    fields: Vec<FieldDocument>,
+    #[serde(skip_serializing_if = "is_zero")]
+    governed: bool,
+    #[serde(skip_serializing_if = "is_zero")]
+    continuations: u32,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct FieldDocument {
+    field: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    before: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    after: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unchanged: Vec<String>,
+    #[serde(skip_serializing_if = "is_zero")]
+    split: bool,
+}
+
+impl FieldDocument {
+    /// Returns true for fields that cannot name anything. All others are hidden, including future ones.
+    fn is_anonymous(&self) -> bool {
+        let plain = [
+            "admin",
+            "downstream",
+            "expires_at",
+            "role",
+            "until",
+            "review_by",
+        ];
+        plain.contains(&self.field.as_str()) || self.field.ends_with("_seconds")
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -190,6 +232,8 @@ struct FederationDocument {
     bundle_sha256: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     redirects: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    authority_hashes: Vec<String>,
 }
 
 fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
@@ -298,6 +342,11 @@ impl LeafDocument {
             numbers.push(&mut part.signature);
             names.push(&mut part.subject);
         }
+        let fields = self.change.iter_mut().flat_map(|part| &mut part.fields);
+        for field in fields.filter(|field| !field.is_anonymous()) {
+            names.extend(field.before.iter_mut().chain(&mut field.after));
+            names.extend(&mut field.unchanged);
+        }
         for text in numbers.into_iter().filter(|text| !text.is_empty()) {
             *text = hide_hash_or_serial(text);
         }
@@ -329,6 +378,42 @@ impl From<wire::Leaf> for LeafDocument {
             grant: leaf.grant.map(Into::into),
             approval: leaf.approval.map(Into::into),
             federation: leaf.federation.map(Into::into),
+            change: leaf.change.map(Into::into),
+        }
+    }
+}
+
+impl From<wire::Change> for ChangeDocument {
+    fn from(part: wire::Change) -> Self {
+        let field = |one: wire::FieldChange| FieldDocument {
+            field: one.field,
+            before: one.before,
+            after: one.after,
+            unchanged: one.unchanged,
+            split: one.split,
+        };
+        Self {
+            fields: part.fields.into_iter().map(field).collect(),
+            governed: part.governed,
+            continuations: part.continuations,
+        }
+    }
+}
+
+impl From<ChangeDocument> for wire::Change {
+    fn from(part: ChangeDocument) -> Self {
+        let field = |one: FieldDocument| wire::FieldChange {
+            field: one.field,
+            before: one.before,
+            after: one.after,
+            unchanged: one.unchanged,
+            split: one.split,
+        };
+        Self {
+            fields: part.fields.into_iter().map(field).collect(),
+            governed: part.governed,
+            continuations: part.continuations,
+            ..Self::default()
         }
     }
 }
@@ -428,6 +513,7 @@ impl From<wire::FederationChange> for FederationDocument {
             sequence: part.sequence,
             bundle_sha256: hex::encode(part.bundle_sha256),
             redirects: part.redirects,
+            authority_hashes: part.authority_hashes.iter().map(hex::encode).collect(),
         }
     }
 }
@@ -482,6 +568,37 @@ mod tests {
                 r#""entry_revision":2,"profile_version":1},"request_sha256":"03"}"#,
             )
         );
+    }
+
+    #[test]
+    fn a_change_is_shown_field_by_field_and_hidden_with_the_ids() {
+        let field = |name: &str, before: &str, after: &str| wire::FieldChange {
+            field: name.into(),
+            before: vec![before.into()],
+            after: vec![after.into()],
+            ..wire::FieldChange::default()
+        };
+        let change = wire::Change {
+            fields: vec![
+                field("dns_names", "old.example.org", "new.example.org"),
+                field("x509_svid_ttl_seconds", "60", "600"),
+            ],
+            ..wire::Change::default()
+        };
+        let leaf = wire::Leaf {
+            change: Some(change.clone()),
+            ..wire::Leaf::default()
+        };
+        let json: serde_json::Value = serde_json::from_str(&shown(&leaf)).unwrap();
+        assert_eq!(json["change"]["fields"][0]["after"][0], "new.example.org");
+        let read: ChangeDocument = serde_json::from_value(json["change"].clone()).unwrap();
+        assert_eq!(wire::Change::from(read), change);
+
+        let mut document = LeafDocument::from(leaf);
+        document.hide_spiffe_ids("example.org", |_| "0".into(), |_| "hidden".into());
+        let hidden = serde_json::to_string(&document).unwrap();
+        assert!(!hidden.contains("example.org"), "{hidden}");
+        assert!(hidden.contains("600"), "{hidden}");
     }
 
     #[test]

@@ -98,7 +98,8 @@ impl wire::approvals_server::Approvals for ApprovalService {
             };
             let requests = state.action_requests();
             let requests = requests.filter(|one| can_see(&permit, state, one));
-            let requests = requests.filter(|one| asked.all || waits(one)).cloned();
+            let requests = requests.filter(|one| asked.all || waits(one));
+            let requests = requests.map(|one| visible_part(&permit, state, one));
             governance::take_size_limited_page(&page, requests, |one| &one.id)
         });
         let (requests, next_page_token) = listed.await;
@@ -121,7 +122,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
                 cluster_id: state.cluster_id()?.to_vec(),
             };
             can_see(&permit, state, request).then(|| wire::GetRequestResponse {
-                request: Some(request.clone()),
+                request: Some(visible_part(&permit, state, request)),
                 context: Some(context),
                 page: page_address(state),
                 demands_authenticators: state
@@ -202,7 +203,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             Ok(_) | Err(ApiError::ApprovalNeeded { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        let request = Some(self.known(&RequestId::from_bytes(key))?);
+        let request = Some(self.known(&permit, &RequestId::from_bytes(key))?);
         Ok(Response::new(wire::ElevateResponse { request }))
     }
 
@@ -311,11 +312,11 @@ impl ApprovalService {
     ) -> Result<ActionRequest, ApiError> {
         let actor = permit.actor().clone();
         self.guard.propose(actor, body, None).await?;
-        self.known(id)
+        self.known(permit, id)
     }
 
-    fn known(&self, id: &RequestId) -> Result<ActionRequest, ApiError> {
-        let known = |state: &State| state.action_request(id).cloned();
+    fn known(&self, permit: &Permit, id: &RequestId) -> Result<ActionRequest, ApiError> {
+        let known = |state: &State| Some(visible_part(permit, state, state.action_request(id)?));
         let known = self.guard.consensus.read(known);
         known.ok_or_else(|| unknown(id))
     }
@@ -330,6 +331,16 @@ fn page_address(state: &State) -> String {
 fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
     let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id
+}
+
+/// The diff can name entries and join tokens of any scope, so it needs cluster-wide read access. Approvers have that.
+fn visible_part(permit: &Permit, state: &State, request: &ActionRequest) -> ActionRequest {
+    let mut request = request.clone();
+    let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);
+    if !oversees.is_everywhere() {
+        request.changes.clear();
+    }
+    request
 }
 
 fn own_selector(spiffe_id: &str) -> Result<Vec<Selector>, ApiError> {

@@ -15,8 +15,9 @@ use mintmark_runtime::http::address::WebAddress;
 
 use crate::config::Config;
 use crate::config::checked::check_issuer;
-use crate::request::RequestGuard;
 use crate::request::error::ApiError;
+use crate::request::{RequestGuard, check_accepted};
+use crate::state::State;
 pub use crate::state::{RETENTION_FOREVER, to_key_values};
 
 /// The CLI command that shows and changes the settings.
@@ -230,6 +231,8 @@ pub async fn update_settings(
     if after == before {
         return Ok((before, after));
     }
+    let predicted = |state: &State| state.precheck_settings(&actor, &after);
+    check_accepted(&guard.consensus.read(predicted))?;
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
         expected_revision: before.revision,

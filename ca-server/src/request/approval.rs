@@ -98,18 +98,29 @@ impl RequestGuard {
     /// # Errors
     /// [`ApiError::ApprovalNeeded`] while approval is pending.
     pub async fn authorize_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
-        let action = Some(action);
-        let body = Body::AllowOnce(AllowOnce { action });
-        let actor = Box::pin(self.evaluate_site_policy(actor, &body, None)).await?;
+        let body = Body::AllowOnce(AllowOnce {
+            action: Some(action.clone()),
+        });
+        let mut actor = Box::pin(self.evaluate_site_policy(actor, &body, None)).await?;
         let needs_approval = |state: &State| state.needs_approval(&actor, &body);
-        if !self.consensus.read(needs_approval) {
-            return Ok(actor);
+        if self.consensus.read(needs_approval) {
+            let (_, request) = Box::pin(self.request(actor.clone(), body, None)).await?;
+            // From format 7, `apply()` counts the approvals again too.
+            let now = self.host.clock.now();
+            if self
+                .consensus
+                .read(|state| state.has_lost_approvals(&request, now))
+            {
+                return Err(ApiError::RequestEnded {
+                    request: request.id,
+                    outcome: describe_final_state(RequestState::Void),
+                });
+            }
+            actor.approved_request = request.id;
         }
-        let (_, request) = self.request(actor.clone(), body, None).await?;
-        Ok(Actor {
-            approved_request: request.id,
-            ..actor
-        })
+        Ok(self
+            .consensus
+            .read(|state| state.actor_carrying_out(actor, action)))
     }
 
     /// Like `authorize_once`, for a permit.
@@ -196,7 +207,7 @@ impl RequestGuard {
             emergency: headers.emergency,
         });
         let proposed = self.consensus.propose(body, actor, None).await;
-        let proposed = proposed.map_err(ApiError::Propose)?;
+        let proposed = proposed?;
         check_accepted(&proposed.result)?;
         let request = self
             .consensus

@@ -3,14 +3,13 @@
 //!
 //! Any failure denies the action. An action is evaluated only once, so it is not evaluated again after approval.
 
-use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 
 use super::RequestGuard;
 use super::error::ApiError;
 use crate::site_policy::{PolicyEvent, PolicyQuery};
-use crate::state::State;
+use crate::state::{FORMAT_GUARDS, State};
 
 impl RequestGuard {
     /// Evaluates the policy for an action. The returned actor carries the policy revision and the number of required
@@ -31,31 +30,41 @@ impl RequestGuard {
         let asked = self.consensus.read(|state| {
             let policy = state.policy();
             let was_asked = actor.policy_revision == policy.revision;
-            (!was_asked && state.is_subject_to_policy(&actor, action)).then(|| {
-                let leaves = state.predicted_audit_leaves(&actor, action, now);
-                (policy.clone(), leaves)
-            })
+            (!was_asked && state.is_subject_to_policy(&actor, action))
+                .then(|| (policy.clone(), state.changes_of(&actor, action)))
         });
-        let Some((policy, leaves)) = asked else {
+        let Some((policy, changes)) = asked else {
             return Ok(actor);
         };
         let approvals = match self.find_earlier_request(&actor, action, idempotency_key) {
             Some(known) => known.approvals_needed,
-            None => self.judge(&actor, policy.text, &leaves).await?,
+            None => {
+                let event = |change| PolicyEvent::new(change, &actor.spiffe_id, now);
+                let events = changes.iter().map(event).collect();
+                self.judge(&actor, policy.text, events).await?
+            }
         };
-        Ok(Actor {
+        let actor = Actor {
             policy_revision: policy.revision,
             policy_approvals: approvals,
             ..actor
-        })
+        };
+        let can_wait = |state: &State| state.needs_approval(&actor, action);
+        if approvals > 0 && !self.consensus.read(can_wait) {
+            // Earlier formats have no requests for access to a secret, and would grant it at once.
+            self.check_cluster_format(FORMAT_GUARDS)?;
+        }
+        Ok(actor)
     }
 
-    /// Evaluates an action's predicted audit events, and returns the number of approvals required.
-    async fn judge(&self, actor: &Actor, policy: String, leaves: &[Leaf]) -> Result<u32, ApiError> {
-        let question = PolicyQuery {
-            policy,
-            events: leaves.iter().map(PolicyEvent::from).collect(),
-        };
+    /// Evaluates an action's events, and returns the number of approvals required.
+    async fn judge(
+        &self,
+        actor: &Actor,
+        policy: String,
+        events: Vec<PolicyEvent>,
+    ) -> Result<u32, ApiError> {
+        let question = PolicyQuery { policy, events };
         let verdicts = self.policy_evaluator.evaluate(&question).await;
         let decided = verdicts.map_err(ApiError::PolicyFailed).and_then(|all| {
             let reasons: Vec<_> = all.iter().flat_map(|one| one.deny.clone()).collect();

@@ -4,14 +4,17 @@
 //! operator cannot perform a critical action immediately. Requests do not carry over into a new epoch.
 //!
 //! `critical` decides which commands need approval, `requests` opens requests, `signatures` checks approvals, and `execution` carries
-//! out approved actions.
+//! out approved actions. `review` computes what they change, and `text` renders it.
 
+mod allowed;
 mod authenticators;
 mod commands;
 mod critical;
+mod diff_text;
 mod execution;
 mod policy;
 mod requests;
+mod review;
 mod signatures;
 pub(super) mod text;
 
@@ -30,8 +33,9 @@ use mintmark_proto::mintmark::approval::v1::action_request::State as RequestStat
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, AllowOnce, ApprovalRule, Policy};
 use mintmark_proto::mintmark::audit::v1::{ApprovalChange, Leaf};
+use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, Command, CommandResult};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeApprovalRule, Command, CommandResult};
 use prost::Message as _;
 
 pub(super) use self::authenticators::authenticator_leaf_subject;
@@ -39,7 +43,7 @@ pub use self::authenticators::{AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_M
 pub use self::policy::POLICY_BYTES_MAX;
 pub(super) use self::requests::ELEVATION_MAX;
 pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX};
-pub use self::text::{describe_action, describe_rule};
+pub use self::text::{describe_action, describe_request, describe_rule};
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
@@ -284,6 +288,7 @@ impl State {
     }
 
     fn end_in_time(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
+        self.void_if_unusable(context, id);
         let Some(request) = self.approvals.requests.get_mut(id) else {
             return;
         };
@@ -455,6 +460,11 @@ pub fn decode_action(action: &[u8]) -> Option<Body> {
     (encode_action(body.clone()) == action).then_some(body)
 }
 
+/// Returns true for the actors that approvals and the site policy apply to.
+pub(crate) fn is_remote(actor: &Actor) -> bool {
+    matches!(actor.kind(), Kind::Admin | Kind::Operator)
+}
+
 /// Returns true for a user of the identity provider. Tools cannot approve, because the requester might hold their API
 /// key.
 fn is_person(operator: &Operator) -> bool {
@@ -474,6 +484,7 @@ pub(super) fn audit_action_and_subject(allowed: &AllowOnce) -> (&'static str, &s
         Some(Allowed::ConfirmRestore(_)) => ("cluster.epoch", ""),
         Some(Allowed::JoinNode(token)) => ("token.create", &token.alias_spiffe_id),
         Some(Allowed::RotateKey(key)) => ("key.rotate", &key.id),
+        Some(Allowed::CreateKey(_)) => ("key.create", ""),
         None => ("request", ""),
     }
 }

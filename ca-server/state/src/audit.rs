@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
 use mintmark_proto::mintmark::state::v1::Checkpoint;
@@ -21,6 +21,8 @@ use sha2::{Digest as _, Sha256};
 use super::State;
 use super::agents::JOIN_TOKEN_PATH_PREFIX;
 use super::apply_context::ApplyContext;
+use super::changes::{attach_pending_change, pack_change};
+use super::format::FORMAT_GUARDS;
 use super::join_tokens::AGENT_ID_SELECTOR;
 use super::refusals::{CommandRefusal, refusal_code};
 
@@ -42,6 +44,9 @@ const LIST_ITEMS_MIN: usize = 4;
 
 /// Strings longer than this are committed before shorter ones are.
 const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
+
+/// Replaces an unused join token in a change.
+pub(super) const WITHHELD_TOKEN: &str = "(withheld)";
 
 /// `decision` of a leaf about something that was done.
 pub const DECISION_ACCEPTED: &str = "accepted";
@@ -101,10 +106,60 @@ impl State {
             change.request = approval.request.to_string();
         }
         self.hide_tokens(&mut leaf);
-        let bytes = canonical(leaf);
-        self.audit.frontier.push(leaf_hash(&bytes));
-        context.leaves.push(bytes);
+        let leaves = match self.take_change(context, &mut leaf) {
+            None => vec![bounded(leaf)],
+            Some(change) => {
+                leaf.change = Some(Change {
+                    governed: change.governed,
+                    // The largest value reserves room for the real one.
+                    continuations: u32::MAX,
+                    ..Change::default()
+                });
+                pack_change(bounded(leaf), change.fields)
+            }
+        };
+        for leaf in leaves {
+            let bytes = leaf.encode_to_vec();
+            self.audit.frontier.push(leaf_hash(&bytes));
+            context.leaves.push(bytes);
+        }
         index
+    }
+
+    /// Returns the before-and-after diff that a leaf records, and leaves none in it.
+    fn take_change(&self, context: &mut ApplyContext<'_>, leaf: &mut Leaf) -> Option<Change> {
+        if leaf.decision == DECISION_ACCEPTED && !context.changes.is_empty() {
+            let request = context
+                .approval
+                .and_then(|one| self.action_request(&one.request));
+            let requested_at_ms = request.map_or(0, |request| request.opened_at_ms);
+            attach_pending_change(leaf, &mut context.changes, requested_at_ms);
+        }
+        let change = leaf.change.take();
+        let mut change = change.filter(|_| self.format_version() >= FORMAT_GUARDS)?;
+        self.withhold_tokens(&mut change);
+        Some(change)
+    }
+
+    /// Removes unused join tokens from a change. The rest of each value stays, so that nobody can hide a value from the
+    /// policy by making it resemble an agent's path.
+    pub(super) fn withhold_tokens(&self, change: &mut Change) {
+        let values = change.fields.iter_mut().flat_map(|field| {
+            let changed = field.before.iter_mut().chain(&mut field.after);
+            changed.chain(&mut field.unchanged)
+        });
+        for text in values.filter(|text| text.contains(JOIN_TOKEN_PATH_PREFIX)) {
+            let original = text.clone();
+            for rest in original.split(JOIN_TOKEN_PATH_PREFIX).skip(1) {
+                let is_end = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '-' | '_');
+                let token = rest.split(is_end).next().unwrap_or_default();
+                let stored = self.tokens.get(&Sha256::digest(token).into());
+                if stored.is_some_and(|one| one.consumed_by_spki_sha256.is_empty()) {
+                    let path = |end| format!("{JOIN_TOKEN_PATH_PREFIX}{end}");
+                    *text = text.replace(&path(token), &path(WITHHELD_TOKEN));
+                }
+            }
+        }
     }
 
     /// Appends the leaf of a refusal, unless it is one that leaves none.
@@ -158,7 +213,7 @@ pub(super) fn actor_text(actor: &Actor) -> String {
 }
 
 /// What stands in a leaf for a text that may not or cannot stand there itself.
-fn commitment(text: &str) -> String {
+pub(super) fn commitment(text: &str) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())))
 }
 
@@ -221,9 +276,8 @@ fn digests(leaf: &mut Leaf) -> Vec<&mut Vec<u8>> {
     fields
 }
 
-/// Canonical bytes: the message with ascending fields and defaults left out,
-/// shortened until it fits.
-fn canonical(mut leaf: Leaf) -> Vec<u8> {
+/// Shortens a leaf until its encoding fits.
+fn bounded(mut leaf: Leaf) -> Leaf {
     clip(&mut leaf.action, ACTION_OR_REASON_LENGTH_MAX);
     clip(&mut leaf.reason, ACTION_OR_REASON_LENGTH_MAX);
     if let Some(part) = &mut leaf.approval {
@@ -251,7 +305,7 @@ fn canonical(mut leaf: Leaf) -> Vec<u8> {
         leaf.encoded_len() <= LEAF_LENGTH_MAX,
         "every part of a leaf is bounded"
     );
-    leaf.encode_to_vec()
+    leaf
 }
 
 /// Drops the last items of the leaf's list until the leaf fits or `least` are left. A leaf has at most one list.

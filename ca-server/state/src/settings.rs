@@ -10,7 +10,7 @@ use std::time::Duration;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
 use mintmark_proto::mintmark::raft::v1::{
-    ChangeSettings, CommandResult, InitializeCluster, Refusal,
+    Actor, ChangeSettings, CommandResult, InitializeCluster, Refusal,
 };
 use mintmark_proto::mintmark::state::v1::{
     JwtKey, LogKey, PqMode, Provider, Settings, TrustDomainKey,
@@ -20,12 +20,15 @@ use mintmark_tlog::note::NoteVerifier;
 pub use self::key_values::{RETENTION_FOREVER, to_key_values};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use super::approvals::is_remote;
 use super::authorities::Authorities;
 use super::authority_lifetime::JWT_KEY_LIFETIME_RANGE;
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
-use super::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
-use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
+use super::format::{
+    FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_WITHDRAWALS,
+};
+use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons, not_initialized_refusal};
 use super::servers::check_first_server;
 
 /// Maximum length of a token issuer URL.
@@ -129,6 +132,9 @@ impl State {
         if settings.jwt_key() != JwtKey::ShortLived {
             self.check_format(FORMAT_WITHDRAWALS)?;
         }
+        if self.format_version() >= FORMAT_GUARDS {
+            self.check_emergencies_confirmed(context.actor, &settings)?;
+        }
         settings.revision = revision.saturating_add(1);
         let subject = format!("settings/{}", settings.revision);
         let old = self.settings().and_then(|old| old.provider.as_ref());
@@ -150,6 +156,31 @@ impl State {
         );
         context.emit(Event::SettingsChanged);
         Ok(CommandResult::default())
+    }
+
+    /// Under another provider, users have new operator IDs and could confirm their own emergencies. The admin socket is
+    /// exempt, because nobody can confirm anything once the old provider is gone.
+    fn check_emergencies_confirmed(&self, actor: &Actor, new: &Settings) -> Decision<()> {
+        let old = self.settings().and_then(|old| old.provider.as_ref());
+        let is_replaced = old.is_some_and(|old| is_other_provider(old, new.provider.as_ref()));
+        match self.unconfirmed_and_overdue_emergencies() {
+            (count @ 1.., _) if is_replaced && is_remote(actor) => {
+                Err(CommandRefusal::emergencies_unconfirmed(count))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Predicts whether a change of the identity provider is refused. Servers call this before they propose the change
+    /// or ask for its approval, under every format.
+    #[must_use]
+    pub fn precheck_settings(&self, actor: &Actor, new: &Settings) -> CommandResult {
+        let refused = self.check_emergencies_confirmed(actor, new).err();
+        let mut result = refused
+            .map(CommandRefusal::into_command_result)
+            .unwrap_or_default();
+        expand_refusal_reasons(&mut result, self.format_version());
+        result
     }
 
     pub(super) fn require_trust_domain(&self) -> Decision<&TrustDomain> {

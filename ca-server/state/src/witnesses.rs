@@ -208,23 +208,7 @@ impl State {
         body: &ChangeWitnesses,
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITNESSES)?;
-        let before = self.witnesses.record.settings.clone();
-        let before = before.unwrap_or_else(|| WitnessSettings {
-            limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
-            grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
-            ..WitnessSettings::default()
-        });
-        // Setting a policy implies that its witnesses should be contacted.
-        let kept = match before.mode() {
-            WitnessMode::Off if body.policy.is_some() => WitnessMode::Observe.into(),
-            _ => before.mode,
-        };
-        let after = WitnessSettings {
-            mode: body.mode.unwrap_or(kept),
-            policy: body.policy.clone().unwrap_or_else(|| before.policy.clone()),
-            limit_seconds: body.limit_seconds.unwrap_or(before.limit_seconds),
-            grace_seconds: body.grace_seconds.unwrap_or(before.grace_seconds),
-        };
+        let (before, after) = self.witness_settings_around(body);
         let policy = self.check_witness_settings(context.now, &before, &after)?;
         let mode = after.mode();
         let is_asked_anew = after.policy != before.policy || before.mode() == WitnessMode::Off;
@@ -244,6 +228,31 @@ impl State {
         );
         context.emit(Event::SettingsChanged);
         Ok(CommandResult::default())
+    }
+
+    /// Returns the settings before and after the command.
+    fn witness_settings_around(
+        &self,
+        body: &ChangeWitnesses,
+    ) -> (WitnessSettings, WitnessSettings) {
+        let before = self.witnesses.record.settings.clone();
+        let before = before.unwrap_or_else(|| WitnessSettings {
+            limit_seconds: DEFAULT_QUORUM_OUTAGE_MAX.as_secs(),
+            grace_seconds: DEFAULT_RENEWAL_GRACE.as_secs(),
+            ..WitnessSettings::default()
+        });
+        // Setting a policy implies that its witnesses should be contacted.
+        let kept = match before.mode() {
+            WitnessMode::Off if body.policy.is_some() => WitnessMode::Observe.into(),
+            _ => before.mode,
+        };
+        let after = WitnessSettings {
+            mode: body.mode.unwrap_or(kept),
+            policy: body.policy.clone().unwrap_or_else(|| before.policy.clone()),
+            limit_seconds: body.limit_seconds.unwrap_or(before.limit_seconds),
+            grace_seconds: body.grace_seconds.unwrap_or(before.grace_seconds),
+        };
+        (before, after)
     }
 
     fn check_witness_settings(

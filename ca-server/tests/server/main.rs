@@ -7,6 +7,7 @@
     reason = "tests"
 )]
 
+mod approver_text;
 mod audit_retention;
 mod audit_web;
 mod bad_input;

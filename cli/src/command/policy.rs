@@ -12,9 +12,11 @@ use ca_server::site_policy::{
     CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict,
 };
 use ca_server::state::POLICY_BYTES_MAX;
+use ca_server::state::changes::ChangeAssembler;
 use clap::{Args, Subcommand};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1 as wire;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
 use serde::Serialize;
 
@@ -29,7 +31,7 @@ use crate::output::{TableRow, print_note, to_one_line};
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;
 const SECONDS_MAX: u64 = 2;
 /// Number of events evaluated under one set of limits when a policy is tested.
-const BATCH: usize = 200;
+const BATCH: usize = 100;
 /// Maximum size of a query to the evaluator process.
 const QUESTION_MAX: u64 = 8 * 1024 * 1024;
 
@@ -222,15 +224,26 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();
     let mut events = Vec::new();
-    read_leaves_between(args.since.resolve(now)..now, context, |leaf| {
-        let event = PolicyEvent::from(&leaf);
-        // Actions denied for another reason would still be denied.
-        if event.is_subject_to_policy() && leaf.decision != ca_server::state::DECISION_DENIED {
+    let mut partial = 0_usize;
+    let mut add = |leaf: Leaf| {
+        if let Some(event) = PolicyEvent::from_leaf(&leaf) {
+            partial += usize::from(leaf.change.is_none_or(|change| change.continuations > 0));
             events.push((leaf.index, event));
         }
+    };
+    let mut assembler = ChangeAssembler::default();
+    read_leaves_between(args.since.resolve(now)..now, context, |leaf| {
+        assembler.push(leaf).into_iter().for_each(&mut add);
         Ok(())
     })
     .await?;
+    assembler.finish().into_iter().for_each(add);
+    if partial > 0 {
+        print_note(&format!(
+            "{partial} audit events have only part of the policy's input, so some rules cannot match them. They predate \
+             format 7, or you cannot read all of them"
+        ));
+    }
     let mut objections = Vec::new();
     for batch in events.chunks(BATCH) {
         let question = PolicyQuery {

@@ -10,7 +10,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use ca_server::code;
-use ca_server::state::describe_action;
+use ca_server::state::describe_request;
 use clap::{Args, Subcommand};
 use mintmark_identity::approval::{ActionStatement, RequestId, sign_approval};
 use mintmark_identity::clock::Timestamp;
@@ -239,8 +239,10 @@ impl TableRow for RequestDocument {
 /// Summarizes an action for a table cell. Entry changes need their second line to be meaningful, and settings and
 /// policies are too long to show in full.
 fn headline(action: &[String]) -> String {
+    let is_entry = |line: &&String| line.starts_with("spiffe://");
     match action {
-        [first, entry, more @ ..] if entry.starts_with("spiffe://") => match more.len() {
+        [first, entry, more @ ..] if is_entry(&entry) => match more.iter().filter(is_entry).count()
+        {
             0 => format!("{first} {entry}"),
             count => format!("{first} {entry}, and {count} more"),
         },
@@ -268,7 +270,7 @@ fn state_name(request: &ActionRequest) -> &'static str {
 /// Describes a request from the bytes that approvers sign. User-supplied text is escaped so that it cannot forge a
 /// line.
 fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
-    let lines = describe_action(&request.action);
+    let lines = describe_request(&request.action, &request.changes);
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
     lines.ok_or_else(|| {
         let what = "this version cannot tell what the request is for";
@@ -521,7 +523,7 @@ mod tests {
         let (first, web) = ("create entries:", "spiffe://example.org/web below x");
         assert_eq!(cell(&[first, web]), format!("{first} {web}"));
         assert_eq!(
-            cell(&[first, web, web]),
+            cell(&[first, web, "  id = a", web, "  id = b"]),
             format!("{first} {web}, and 1 more")
         );
         assert_eq!(

@@ -229,6 +229,9 @@ pub struct ActionRequest {
     pub by_admins_only: bool,
     #[prost(uint64, tag = "20")]
     pub epoch: u64,
+    /// Since format 7: an encoded mintmark.audit.v1.ChangeList, as of the time of the request. Approvers sign it too.
+    #[prost(bytes = "vec", tag = "21")]
+    pub changes: ::prost::alloc::vec::Vec<u8>,
 }
 /// Nested message and enum types in `ActionRequest`.
 pub mod action_request {
@@ -372,7 +375,7 @@ pub struct Policy {
 /// An action for which a server needs secrets. It is allowed once. This stands in requests only.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AllowOnce {
-    #[prost(oneof = "allow_once::Action", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "allow_once::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub action: ::core::option::Option<allow_once::Action>,
 }
 /// Nested message and enum types in `AllowOnce`.
@@ -393,6 +396,9 @@ pub mod allow_once {
         JoinNode(super::JoinNode),
         #[prost(message, tag = "7")]
         RotateKey(super::RotateKey),
+        /// since format 7
+        #[prost(message, tag = "8")]
+        CreateKey(super::CreateKey),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -424,6 +430,14 @@ pub struct AdmitServer {
     #[prost(bool, tag = "2")]
     pub non_voter: bool,
 }
+/// An API key that has a role from the start, because a grant matches every key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateKey {
+    #[prost(string, tag = "1")]
+    pub label: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub life_seconds: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateBackup {
     #[prost(string, repeated, tag = "1")]
@@ -446,10 +460,17 @@ pub struct JoinNode {
     #[prost(bytes = "vec", tag = "3")]
     pub token_sha256: ::prost::alloc::vec::Vec<u8>,
 }
+/// A new secret for an API key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateKey {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
+    /// since format 7, as the next one: the lifetime of the new secret
+    #[prost(uint64, tag = "2")]
+    pub life_seconds: u64,
+    /// how long the old secrets remain valid
+    #[prost(uint64, tag = "3")]
+    pub overlap_seconds: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmRestore {

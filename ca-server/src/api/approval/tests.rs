@@ -74,8 +74,11 @@ struct Place {
 
 impl Place {
     async fn new() -> Self {
+        Box::pin(Self::in_format(FORMAT_NEWEST)).await
+    }
+
+    async fn in_format(format: u32) -> Self {
         let server = Box::pin(TestServer::issuing(false)).await;
-        let format = FORMAT_NEWEST;
         let raise = command::Body::RaiseFormat(RaiseFormat { format });
         server.apply(raise).await;
         let first = Some(grant(0, &["oidc:group:ops"], Role::Admin, "/"));
@@ -153,6 +156,7 @@ impl Place {
             reason: &request.reason,
             expires_at: Timestamp::from_unix_millis(request.expires_at_ms),
             action: &request.action,
+            changes: &request.changes,
         };
         let asked = wire::ApproveRequest {
             id: id.to_owned(),
@@ -331,6 +335,58 @@ async fn what_takes_a_servers_secrets_is_given_once() {
     place.approve(&id, &ada).await.unwrap();
     assert!(repeated(&id).scope(mint()).await.is_ok());
     assert!(repeated(&id).scope(mint()).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_token_is_handed_out_after_its_approver_lost_the_role_in_any_format() {
+    for format in 5..=FORMAT_NEWEST {
+        let place = Box::pin(Place::in_format(format)).await;
+        let role = |role| put_grant(grant(2, &["oidc:group:sec"], role, "/"));
+        place.server.apply(role(Role::Security)).await;
+        let grace = place.sign_in("grace", "ops").await;
+        let ada = place.sign_in("ada", "sec").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let token = || {
+            let asked = request_with_chain(CreateServerTokenRequest::default(), &grace.chain);
+            place.cluster.create_server_token(asked)
+        };
+        let id = needed(&token().await.unwrap_err());
+        place.approve(&id, &ada).await.unwrap();
+        place.server.apply(role(Role::Auditor)).await;
+        let ended = repeated(&id).scope(token()).await.unwrap_err();
+        assert!(ended.message().starts_with("MM-1372"), "{format}: {ended}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_requester_with_a_scope_does_not_get_the_diff() {
+    let place = Place::new().await;
+    let tenants = grant(2, &["oidc:group:acme"], Role::Tenant, "/acme");
+    place.server.apply(put_grant(tenants)).await;
+    let tenant = place.sign_in("tina", "acme").await;
+    let grace = place.sign_in("grace", "ops").await;
+    let wish = wire::ElevateRequest {
+        role: Role::Auditor.into(),
+        scope: "/".to_owned(),
+        until_ms: place.server.context.host.clock.now().unix_millis() + 3_600_000,
+        reason: String::new(),
+    };
+    let opened = place
+        .approvals
+        .elevate(request_with_chain(wish, &tenant.chain));
+    let opened = opened.await.unwrap().into_inner().request.unwrap();
+    assert!(opened.changes.is_empty());
+    for (person, sees_diff) in [(&tenant, false), (&grace, true)] {
+        let id = opened.id.clone();
+        let asked = request_with_chain(wire::GetRequestRequest { id }, &person.chain);
+        let found = place
+            .approvals
+            .get_request(asked)
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(found.request.unwrap().changes.is_empty(), !sees_diff);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -579,7 +635,8 @@ async fn a_finding_keeps_its_operator_out_and_nobody_else() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     stop.cancel();
 
-    let request = place.approvals.known(&id.parse().unwrap()).unwrap();
+    let known = |state: &State| state.action_request(&id.parse().unwrap()).cloned();
+    let request = context.consensus.read(known).unwrap();
     assert_eq!(request.state(), RequestState::Void);
     let requester = SpiffeId::parse(&request.requester).unwrap();
     let (operator, now) = (requester.operator().unwrap(), context.host.clock.now());

@@ -36,7 +36,7 @@ const ID_LENGTH: usize = 16;
 /// All authenticators, keyed by ID.
 pub(super) type Authenticators = BTreeMap<String, Authenticator>;
 
-fn authenticator_id(public_key: &[u8]) -> String {
+pub(super) fn authenticator_id(public_key: &[u8]) -> String {
     let hash = Sha256::digest(public_key);
     hex::encode(hash.get(..ID_LENGTH).unwrap_or_default())
 }

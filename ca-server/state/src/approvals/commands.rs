@@ -5,20 +5,24 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::approval::v1::AllowOnce;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AddAuthenticator, ApproveAction, ChangeApprovalRule, ChangePolicy, CommandResult, DenyAction,
-    OpenRequest, WithdrawAuthenticator,
+    Actor, AddAuthenticator, ApproveAction, ChangeApprovalRule, ChangePolicy, CommandResult,
+    DenyAction, OpenRequest, WithdrawAuthenticator,
 };
 use prost::Message as _;
 
+use super::authenticators::authenticator_id;
 use super::{
-    audit_action_and_subject, authenticator_leaf_subject, decode_action, request_leaf_subject, text,
+    audit_action_and_subject, authenticator_leaf_subject, decode_action, request_leaf_subject,
+    rule_subject, text,
 };
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::changes::objects::approval_rule_fields;
+use crate::changes::{Fields, created, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, described};
 use crate::format::{FORMAT_GUARDS, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
 use crate::refusals::{CommandRefusal, Decision};
@@ -63,8 +67,16 @@ impl ReviewedCommand for ChangeApprovalRule {
         Ok(bytes)
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let old_page = &state.approvals.page;
+        let page = if self.page.is_empty() {
+            old_page
+        } else {
+            &self.page
+        };
+        let before = Some(approval_rule_fields(state.approval_rule(), old_page));
+        let after = Some(approval_rule_fields(self.rule.as_ref(), page));
+        vec![diff("approvals.change", rule_subject(self), before, after)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -116,8 +128,9 @@ impl ReviewedCommand for OpenRequest {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        // Servers evaluate the policy on the requested action, and its events record the changes when it runs.
+        Vec::new()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -179,6 +192,7 @@ impl ReplicatedCommand for AllowOnce {
             Some(Allowed::RotateKey(key)) if (key.life_seconds, key.overlap_seconds) != (0, 0) => {
                 FORMAT_GUARDS
             }
+            Some(Allowed::CreateKey(_)) => FORMAT_GUARDS,
             _ => FORMAT_WITHDRAWALS,
         };
         Rules {
@@ -204,9 +218,10 @@ impl ReviewedCommand for AllowOnce {
     fn is_critical(&self, state: &State) -> bool {
         match &self.action {
             Some(Allowed::JoinNode(token)) => {
-                state.token_gives_power(&token.alias_spiffe_id, &token.token_sha256)
+                state.token_gives_privileges(&token.alias_spiffe_id, &token.token_sha256)
             }
-            Some(Allowed::RotateKey(key)) => state.is_key_with_role(&key.id),
+            Some(Allowed::RotateKey(key)) => state.key_gives_privileges(&key.id),
+            Some(Allowed::CreateKey(_)) => state.new_key_gives_privileges(None),
             _ => true,
         }
     }
@@ -226,8 +241,9 @@ impl ReviewedCommand for AllowOnce {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let action = self.action.iter();
+        action.flat_map(|one| state.allowed_changes(one)).collect()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -273,8 +289,13 @@ impl ReviewedCommand for AddAuthenticator {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let new = self.authenticator.clone().unwrap_or_default();
+        let subject = authenticator_leaf_subject(&authenticator_id(&new.public_key));
+        let fields = Fields::default()
+            .text("name", &new.name)
+            .digest("public_key_sha256", &new.public_key);
+        vec![created("authenticator.add", subject, fields)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -345,8 +366,10 @@ impl ReviewedCommand for ChangePolicy {
         Ok(state.policy().revision.to_be_bytes().to_vec())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let fields = |text: &str| Some(Fields::default().list("text", text.lines()));
+        let (before, after) = (fields(&state.policy().text), fields(&self.text));
+        vec![diff("policy.change", "policy", before, after)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -4,24 +4,22 @@
 //! party's access never waits for approval. Each command declares this in its `ReviewedCommand` implementation.
 
 use mintmark_identity::grant::Grant;
-use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, PutGrant};
-use mintmark_proto::mintmark::state::v1::Entry;
 use sha2::{Digest as _, Sha256};
 
 use super::super::State;
-use super::super::api_keys::api_key_selector;
 use super::super::command::reviewed;
 use super::super::refusals::Decision;
+use super::is_remote;
 
 impl State {
     /// Returns true if this actor's command needs approval first. Commands on the admin socket never do.
     #[must_use]
     pub fn needs_approval(&self, actor: &Actor, body: &Body) -> bool {
-        let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
-        is_remote && self.approval_rule().is_some() && self.is_subject_to_approval(actor, body)
+        is_remote(actor)
+            && self.approval_rule().is_some()
+            && self.is_subject_to_approval(actor, body)
     }
 
     /// Returns true if a command is critical, or the site policy requires approvals for it.
@@ -36,43 +34,6 @@ impl State {
     /// Returns true if a command grants privileges or takes something away from the whole trust domain.
     pub(super) fn is_critical(&self, body: &Body) -> bool {
         reviewed(body).is_some_and(|command| command.is_critical(self))
-    }
-
-    /// Returns true if any entry is `admin` or `downstream`, or assigns an identity that already has privileges.
-    pub(crate) fn gives_power_by<'a>(&self, mut entries: impl Iterator<Item = &'a Entry>) -> bool {
-        let ways = std::cell::OnceCell::new();
-        entries.any(|entry| {
-            let leads_to_power = || {
-                let ways = ways.get_or_init(|| self.privileged_ids_and_ancestors());
-                SpiffeId::parse(&entry.spiffe_id).is_ok_and(|id| ways.contains(&id))
-            };
-            entry.admin || entry.downstream || leads_to_power()
-        })
-    }
-
-    /// Returns true if the token admits a server, or a node that could obtain a privileged identity.
-    pub(crate) fn token_gives_power(&self, alias: &str, token_sha256: &[u8]) -> bool {
-        let alias = SpiffeId::parse(alias).ok();
-        if alias.as_ref().is_some_and(SpiffeId::is_server) {
-            return true;
-        }
-        let ways = self.privileged_ids_and_ancestors();
-        let hash = <[u8; 32]>::try_from(token_sha256).ok();
-        let served = hash.map(|hash| self.entries_of_agent_with_token(&hash));
-        let mut served = served.into_iter().flatten();
-        alias.is_some_and(|alias| ways.contains(&alias))
-            || served.any(|entry| ways.contains(&entry.spiffe_id))
-    }
-
-    /// Returns true if a grant names this key. The holder of a new secret gets the key's roles, and keeps them after
-    /// losing their own.
-    pub(crate) fn is_key_with_role(&self, id: &str) -> bool {
-        let selector = id.parse().ok().and_then(|id| api_key_selector(&id));
-        selector.is_some_and(|selector| {
-            self.grants
-                .iter()
-                .any(|grant| grant.who.contains(&selector))
-        })
     }
 
     /// Returns true if an update only shortens a grant or narrows its scope, which reduces its holders' access.

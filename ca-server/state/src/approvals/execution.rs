@@ -1,8 +1,8 @@
 //! Executes approved actions.
 //!
 //! An action runs with its last approval. If it needs a server's secrets, the approval instead allows a server to
-//! perform it once. The requester must still be authorized, and the affected objects must be unchanged since the
-//! approvers saw them. An approval covers one action and is consumed by it.
+//! perform it once. At that moment the requester and the approvers must still be authorized, and the affected objects
+//! must be unchanged since the approvers saw them. An approval covers one action and is consumed by it.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use prost::Message as _;
 use super::super::State;
 use super::super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, UsedApproval};
 use super::super::command::described;
+use super::super::format::FORMAT_GUARDS;
 use super::super::refusals::{CommandRefusal, Decision, to_stored_result};
 use super::{decode_action, end};
 
@@ -35,17 +36,9 @@ impl State {
         let Some(request) = self.approvals.requests.get(id).cloned() else {
             return;
         };
-        let actor = Actor {
-            kind: request.requester_kind,
-            spiffe_id: request.requester.clone(),
-            ..Actor::default()
-        };
+        let actor = requester(&request);
         let Some(action) = self.current_action(&request, &actor, context.now) else {
-            if let Some(request) = self.approvals.requests.get_mut(id) {
-                end(request, RequestState::Void, context.now);
-            }
-            self.append_request_leaf(context, "request.void", id, |_| {});
-            return;
+            return self.void_request(context, id);
         };
         if matches!(action, Body::AllowOnce(_)) {
             if let Some(request) = self.approvals.requests.get_mut(id) {
@@ -72,7 +65,30 @@ impl State {
         }
     }
 
-    /// Returns the action if the requester is still authorized to request it and the affected objects are unchanged.
+    fn void_request(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
+        if let Some(request) = self.approvals.requests.get_mut(id) {
+            end(request, RequestState::Void, context.now);
+        }
+        self.append_request_leaf(context, "request.void", id, |_| {});
+    }
+
+    /// Voids an approved request that `find_approval` would refuse, so that its state says so.
+    pub(super) fn void_if_unusable(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
+        let is_unusable = |request: &ActionRequest| {
+            request.state() == RequestState::Approved
+                && self
+                    .current_action(request, &requester(request), context.now)
+                    .is_none()
+        };
+        if self.format_version() >= FORMAT_GUARDS
+            && self.action_request(id).is_some_and(is_unusable)
+        {
+            self.void_request(context, id);
+        }
+    }
+
+    /// Returns the action if the requester is still authorized to request it, its approvals still count, and the
+    /// affected objects are unchanged.
     fn current_action(
         &self,
         request: &ActionRequest,
@@ -80,6 +96,15 @@ impl State {
         now: Timestamp,
     ) -> Option<Body> {
         let action = decode_action(&request.action)?;
+        if self.format_version() >= FORMAT_GUARDS && self.has_lost_approvals(request, now) {
+            return None;
+        }
+        // Requests from before format 7 have no diff.
+        if !request.changes.is_empty()
+            && request.changes != self.changes_for_approvers(&requester(request), &action)
+        {
+            return None;
+        }
         let objects = self.affected_objects_sha256(&action).ok()?;
         let by_admins_only = self.check_may_request(actor, &action, now).ok()?;
         let is_same = objects == request.objects_sha256 && request.epoch == self.epoch();
@@ -101,6 +126,7 @@ impl State {
                 request: *id,
                 is_used_up: true,
             });
+            context.changes = state.changes_for_audit(actor, action);
             let decided = described(action).apply(state, context);
             decided.unwrap_or_else(|refused| {
                 let leaf = described(action).audit_event(context);
@@ -128,6 +154,7 @@ impl State {
             leaves: std::mem::take(&mut context.leaves),
             events: std::mem::take(&mut context.events),
             approval: None,
+            changes: Vec::new(),
         };
         let result = work(self, &mut inner);
         context.leaves = inner.leaves;
@@ -199,6 +226,14 @@ impl State {
     }
 }
 
+fn requester(request: &ActionRequest) -> Actor {
+    Actor {
+        kind: request.requester_kind,
+        spiffe_id: request.requester.clone(),
+        ..Actor::default()
+    }
+}
+
 /// Returns true if the command was accepted and, if it has items, at least one of them was.
 fn has_done_something(result: &CommandResult) -> bool {
     let mut items = result.items.iter();
@@ -226,7 +261,21 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
                 && (is_chosen || allowed.token_sha256.is_empty())
                 && ends_in_time(body, allowed.ttl_seconds, now)
         }
-        (Allowed::RotateKey(allowed), Body::RotateApiKey(body)) => body.id == allowed.id,
+        (Allowed::RotateKey(allowed), Body::RotateApiKey(body)) => {
+            let until_ms = body.secret.as_ref().map_or(0, |secret| secret.until_ms);
+            // Requests from before format 7 have no lifetimes.
+            let is_in_time = allowed.life_seconds == 0
+                || until_ms <= latest_end_ms(allowed.life_seconds, now)
+                    && body.old_until_ms <= latest_end_ms(allowed.overlap_seconds, now);
+            body.id == allowed.id && is_in_time
+        }
+        (Allowed::CreateKey(allowed), Body::CreateApiKey(body)) => {
+            let life = Duration::from_secs(allowed.life_seconds);
+            let latest = now.saturating_add(life.saturating_add(ISSUANCE_CLOCK_SKEW_MAX));
+            let key = body.key.as_ref()?;
+            let mut secrets = key.secrets.iter();
+            key.label == allowed.label && secrets.all(|one| one.until_ms <= latest.unix_millis())
+        }
         (Allowed::Backup(allowed), Body::NoteBackup(body)) => {
             !body.is_complete && body.recipients == allowed.recipients
         }
@@ -254,10 +303,14 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
 
 /// Returns true if a new token expires within the approved TTL and creates no alias entry.
 fn ends_in_time(body: &CreateJoinToken, ttl_seconds: u64, now: Timestamp) -> bool {
-    let life = Duration::from_secs(ttl_seconds).saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
-    let latest = now.saturating_add(life).unix_millis();
+    let latest = latest_end_ms(ttl_seconds, now);
     let token = body.token.as_ref();
     body.alias_entry.is_none() && token.is_some_and(|token| token.expires_at_ms <= latest)
+}
+
+fn latest_end_ms(ttl_seconds: u64, now: Timestamp) -> i64 {
+    let life = Duration::from_secs(ttl_seconds).saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
+    now.saturating_add(life).unix_millis()
 }
 
 fn is_minted(mint: &MintSvid, intent: &Intent) -> bool {

@@ -28,6 +28,8 @@ use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_
 
 /// Maximum size of a requested action in bytes.
 pub const ACTION_BYTES_MAX: usize = 32 * 1024;
+/// Maximum size of the before-and-after diff of a request in bytes.
+const CHANGES_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of open requests.
 pub const OPEN_REQUESTS_MAX: usize = 200;
 /// Maximum number of open requests per requester.
@@ -102,6 +104,10 @@ impl State {
         let needed_by_policy = context.actor.policy_approvals;
         let is_delayed = !delay.is_zero() && !by_admins_only && needed_by_policy == 0;
         let objects_sha256 = self.affected_objects_sha256(&action)?;
+        let changes = self.changes_for_approvers(context.actor, &action);
+        if changes.len() > CHANGES_BYTES_MAX {
+            return Err(CommandRefusal::changes_too_large(CHANGES_BYTES_MAX));
+        }
         Ok(ActionRequest {
             id: body.id.clone(),
             action: body.action.clone(),
@@ -118,6 +124,7 @@ impl State {
                 .saturating_add(of_tool),
             due_at_ms: if is_delayed { due_at.unix_millis() } else { 0 },
             objects_sha256,
+            changes,
             emergency: body.emergency,
             confirm_by_ms: match body.emergency {
                 true => context
@@ -162,7 +169,12 @@ impl State {
             let is_offered = match action {
                 Body::AllowOnce(one) => matches!(
                     one.action,
-                    Some(Allowed::Mint(_) | Allowed::JoinNode(_) | Allowed::RotateKey(_))
+                    Some(
+                        Allowed::Mint(_)
+                            | Allowed::JoinNode(_)
+                            | Allowed::RotateKey(_)
+                            | Allowed::CreateKey(_)
+                    )
                 ),
                 action => accepts_admin_svid(action),
             };

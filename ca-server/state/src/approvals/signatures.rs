@@ -145,20 +145,31 @@ impl State {
         if is_confirmation {
             request.confirm_by_ms = 0;
             request.overdue = false;
-        } else if self.is_approved(id, context.now) {
+        } else if self
+            .action_request(id)
+            .is_some_and(|one| self.has_enough_approvals(one, context.now))
+        {
             self.execute_request(context, id);
         }
     }
 
     /// Returns true if enough of the approvers are still authorized.
-    fn is_approved(&self, id: &RequestId, now: Timestamp) -> bool {
-        let Some(request) = self.approvals.requests.get(id) else {
-            return false;
-        };
+    fn has_enough_approvals(&self, request: &ActionRequest, now: Timestamp) -> bool {
         let approvals = request.approvals.iter();
         let counting =
             approvals.filter(|one| self.check_approver(&one.operator, request, now).is_ok());
         counting.count() >= request.approvals_needed as usize
+    }
+
+    /// Returns true if an approved request may no longer be used, because an approver has lost the right to approve or
+    /// the authenticator was revoked. An emergency and an elapsed delay need no approvals.
+    #[must_use]
+    pub fn has_lost_approvals(&self, request: &ActionRequest, now: Timestamp) -> bool {
+        let is_due = request.due_at_ms != 0 && request.due_at_ms <= now.unix_millis();
+        request.state() == RequestState::Approved
+            && !request.emergency
+            && !is_due
+            && !self.has_enough_approvals(request, now)
     }
 
     /// Returns the signed-in user who sent the command. Fails for tools and other actors.

@@ -1,7 +1,8 @@
 //! Renders a critical action as text, from the bytes that approvers sign.
 //!
-//! The text depends only on those bytes, and includes everything in them that affects the outcome. An action that this
-//! build does not know has no description, so it cannot be approved unread.
+//! The text depends only on those bytes: the command, and the diff that was stored with its request. It includes
+//! everything in them that affects the outcome. An action that this build does not know has no description, so it
+//! cannot be approved unread.
 
 use std::time::Duration;
 
@@ -12,14 +13,22 @@ use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{
     ApprovalRule, ConfirmRestore, MintSvid, NewAuthenticator,
 };
+use mintmark_proto::mintmark::audit::v1::ChangeList;
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
+use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
     ChangeApprovalRule, ChangeWitnesses, PutFederation, RemoveServer,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry, Settings};
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::decode_action;
+use super::diff_text::change_lines;
+use crate::changes::Fields;
+use crate::changes::objects::{
+    entry_fields, foreign_authority_fields, selector_list, selector_text,
+};
 use crate::command::reviewed;
 use crate::{authority_kind_name, to_key_values, witness_mode_name};
 
@@ -28,6 +37,26 @@ use crate::{authority_kind_name, to_key_values, witness_mode_name};
 #[must_use]
 pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
     reviewed(&decode_action(action)?)?.approver_text()
+}
+
+/// Describes a request: its action, followed by its `changes`. Returns `None` if this build cannot interpret either.
+#[must_use]
+pub fn describe_request(action: &[u8], changes: &[u8]) -> Option<Vec<String>> {
+    let mut lines = describe_action(action)?;
+    let list = ChangeList::decode(changes).ok();
+    let list = list.filter(|list| list.encode_to_vec() == changes)?;
+    lines.extend(list.changes.iter().flat_map(change_lines));
+    Some(lines)
+}
+
+/// Lists one value per line, so that a value cannot pass for several.
+fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -> Vec<String> {
+    let lines = fields.flat_map(|(name, values)| {
+        values
+            .iter()
+            .map(move |value| format!("  {name} = {value}"))
+    });
+    lines.collect()
 }
 
 pub(crate) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
@@ -75,6 +104,10 @@ pub fn describe_rule(rule: &ApprovalRule) -> String {
         1 => "the approval of another person".to_owned(),
         count => format!("the approval of {count} other people"),
     };
+    let needs = match (rule.approvals, rule.delay_seconds) {
+        (1.., seconds @ 1..) => format!("{needs} and a delay of {}", duration(seconds)),
+        _ => needs,
+    };
     let needs = match rule.demands_authenticators {
         true => format!("{needs} with an authenticator"),
         false => needs,
@@ -85,7 +118,7 @@ pub fn describe_rule(rule: &ApprovalRule) -> String {
     }
 }
 
-fn duration(seconds: u64) -> String {
+pub(crate) fn duration(seconds: u64) -> String {
     DurationText(Duration::from_secs(seconds)).to_string()
 }
 
@@ -136,7 +169,7 @@ pub(crate) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
 }
 
 pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
-    let line = |entry: &Entry| {
+    let lines = |entry: &Entry| {
         let marks = [(entry.admin, "admin"), (entry.downstream, "downstream")];
         let marks = marks.into_iter().filter(|(is_marked, _)| *is_marked);
         let marks: Vec<_> = marks.map(|(_, mark)| mark).collect();
@@ -144,25 +177,29 @@ pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) 
             true => String::new(),
             false => format!(", marked {}", marks.join(" and ")),
         };
-        let selectors = entry.selectors.iter();
-        let selectors: Vec<_> = selectors
-            .map(|one| format!("{}:{}", one.kind, one.value))
-            .collect();
-        format!(
+        let summary = format!(
             "{} below {} for {}{marked}",
             entry.spiffe_id,
             entry.parent_id,
-            selectors.join(" ")
-        )
+            selector_list(entry.selectors.iter().map(selector_text), " ")
+        );
+        let summarized = ["spiffe_id", "parent_id", "selectors", "admin", "downstream"];
+        let fields = entry_fields(entry);
+        let details = fields.iter().filter(|(name, _)| !summarized.contains(name));
+        [
+            vec![summary, format!("  id = {}", entry.id)],
+            field_lines(details),
+        ]
+        .concat()
     };
     [format!("{what}:")]
         .into_iter()
-        .chain(entries.map(line))
+        .chain(entries.flat_map(lines))
         .collect()
 }
 
-pub(crate) fn grant(grant: &Grant) -> String {
-    let who: Vec<_> = grant.who.iter().map(ToString::to_string).collect();
+pub(crate) fn grant(grant: &Grant) -> Vec<String> {
+    let who = selector_list(grant.who.iter().map(ToString::to_string), " with ");
     let end = |word: &str, end: Option<Timestamp>| {
         end.map(|end| format!(", {word} {end}")).unwrap_or_default()
     };
@@ -170,13 +207,16 @@ pub(crate) fn grant(grant: &Grant) -> String {
         None => ", without an end".to_owned(),
         until => end("until", until),
     };
-    format!(
-        "give the role {} in {} to {}{until}{}",
+    let summary = format!(
+        "give the role {} in {} to {who}{until}{}",
         grant.role,
         grant.scope,
-        who.join(" with "),
         end("to be reviewed by", grant.review_by)
-    )
+    );
+    let details = Fields::default()
+        .list("id", [grant.id])
+        .text("basis", &grant.basis);
+    [vec![summary], field_lines(details.iter())].concat()
 }
 
 pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
@@ -196,6 +236,18 @@ pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
         let hash = hex::encode(Sha256::digest(&body.bundle));
         lines.push(format!("bundle until the first answer = sha256:{hash}"));
     }
+    let condition = match body.condition() {
+        Condition::Unspecified => None,
+        Condition::NoEndpoint => Some("it has no endpoint yet"),
+        Condition::Endpoint => Some("it has an endpoint already"),
+        Condition::NoBundle => Some("it has no bundle yet"),
+        Condition::Bundle => Some("it has a bundle already"),
+        Condition::NeverKnown => Some("the cluster has never federated with it"),
+    };
+    lines.extend(condition.map(|condition| format!("only if {condition}")));
+    if !body.managed_by.is_empty() {
+        lines.push(format!("managed by = {}", body.managed_by));
+    }
     lines
 }
 
@@ -212,6 +264,12 @@ pub(crate) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
         let hash = hex::encode(Sha256::digest(added));
         let kind = authority_kind_name(authority.kind());
         lines.push(format!("{kind} authority = sha256:{hash}"));
+        lines.push(format!("  id = {}", authority.id));
+        let fields = foreign_authority_fields(authority);
+        let details = fields
+            .iter()
+            .filter(|(name, values)| *name != "kind" && *values != [hash.as_str()]);
+        lines.extend(field_lines(details));
     }
     lines
 }
@@ -280,9 +338,20 @@ pub(crate) fn allowed(action: Allowed) -> Option<Vec<String>> {
             }
             Some(lines)
         }
-        Allowed::RotateKey(body) => only(format!(
-            "make another secret of API key {}, which has a role",
-            body.id
+        Allowed::RotateKey(body) => {
+            let mut lines = vec![format!("make another secret of API key {}", body.id)];
+            if body.life_seconds != 0 {
+                let (life, overlap) = (duration(body.life_seconds), duration(body.overlap_seconds));
+                lines.push(format!(
+                    "it lasts {life}, and the old ones at most {overlap} more"
+                ));
+            }
+            Some(lines)
+        }
+        Allowed::CreateKey(body) => only(format!(
+            "create API key {:?}, which lasts {} and has every role that is granted to flow:key",
+            body.label,
+            duration(body.life_seconds)
         )),
         Allowed::Backup(body) => {
             let first = "copy the whole cluster with its keys, for whoever has the key of:";
@@ -340,6 +409,10 @@ fn minted(mint: &MintSvid) -> Vec<String> {
             .iter()
             .map(|name| format!("audience = {name}")),
     );
+    if !mint.audience_sha256.is_empty() {
+        let hash = hex::encode(&mint.audience_sha256);
+        lines.push(format!("audience in the audit log = sha256:{hash}"));
+    }
     lines
 }
 
@@ -351,7 +424,6 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
     use mintmark_proto::mintmark::raft::v1::{Command, PutGrant};
     use mintmark_proto::mintmark::state::v1::Role;
-    use prost::Message as _;
 
     use super::*;
     use crate::{encode_action, every_command};
@@ -387,6 +459,10 @@ mod tests {
                     "/",
                 )),
             }),
+            Body::ChangeSecretAccess(mut body) => {
+                body.allow = true;
+                Body::ChangeSecretAccess(body)
+            }
             body => body,
         };
         // These are either part of an `AllowOnce` action, or authorized by another action that has a description.
@@ -397,6 +473,7 @@ mod tests {
                     | Body::NoteBackup(_)
                     | Body::PrepareAuthority(_)
                     | Body::CreateJoinToken(_)
+                    | Body::CreateApiKey(_)
                     | Body::RotateApiKey(_)
                     | Body::IssueBatch(_)
                     | Body::OpenRequest(_)

@@ -1,8 +1,8 @@
 //! Descriptions of the commands that initialize the cluster and change its settings.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{ChangeSettings, CommandResult, InitializeCluster};
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, CommandResult, InitializeCluster};
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 
 use super::keeps_for_a_time;
@@ -10,9 +10,11 @@ use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::{Fields, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use crate::refusals::Decision;
+use crate::to_key_values;
 
 impl ReplicatedCommand for InitializeCluster {
     fn rules(&self) -> Rules<'_> {
@@ -71,8 +73,16 @@ impl ReviewedCommand for ChangeSettings {
         Ok(state.require_settings()?.revision.to_be_bytes().to_vec())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let fields = |settings: &Settings| {
+            let values = to_key_values(settings).into_iter();
+            values.fold(Fields::default(), |all, (key, value)| all.text(key, &value))
+        };
+        let before = state.settings();
+        let revision = before.map_or(0, |old| old.revision).saturating_add(1);
+        let subject = format!("settings/{revision}");
+        let after = self.settings.as_ref().map(fields);
+        vec![diff("settings.change", subject, before.map(fields), after)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

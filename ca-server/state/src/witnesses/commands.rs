@@ -1,17 +1,22 @@
 //! Descriptions of the commands that configure witnesses and record their cosignatures.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{ChangeWitnesses, CommandResult, RecordCosignatures};
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, ChangeWitnesses, CommandResult, RecordCosignatures,
+};
 use prost::Message as _;
 
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::diff;
+use crate::changes::objects::witness_fields;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::FORMAT_WITNESSES;
 use crate::refusals::Decision;
+use crate::witness_mode_name;
 
 impl ReplicatedCommand for ChangeWitnesses {
     fn rules(&self) -> Rules<'_> {
@@ -51,8 +56,11 @@ impl ReviewedCommand for ChangeWitnesses {
         Ok(settings.unwrap_or_default().encode_to_vec())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let (before, after) = state.witness_settings_around(self);
+        let subject = format!("witnesses/{}", witness_mode_name(after.mode()));
+        let (before, after) = (witness_fields(&before), witness_fields(&after));
+        vec![diff("witnesses.change", subject, Some(before), Some(after))]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -12,8 +12,8 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, BanAgent, ChangeApprovalRule, ChangeSettings, ConfirmGrant, CreateApiKey,
-    CreateJoinToken, DenyAction, OpenRequest, PruneExpired, RaiseFormat, Refusal, RotateApiKey,
-    TaintAuthority, WithholdAccess,
+    CreateJoinToken, DenyAction, EnableGovernance, OpenRequest, PruneExpired, RaiseFormat, Refusal,
+    RotateApiKey, TaintAuthority, WithholdAccess,
 };
 use mintmark_proto::mintmark::state::v1::{
     ApiKey, Entry, Grant, JoinToken, KeyedSecret, Provider, Role,
@@ -35,7 +35,15 @@ pub struct Place {
 
 impl Place {
     pub fn new(rule: ApprovalRule) -> Self {
-        let mut cluster = TestCluster::with_governance();
+        Self::in_format(mintmark_state::FORMAT_NEWEST, rule)
+    }
+
+    pub fn in_format(format: u32, rule: ApprovalRule) -> Self {
+        let mut cluster = TestCluster::with_authorities();
+        cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+        let first = Some(grant(0, &["group:admins"], Role::Admin, "/"));
+        let enable = Body::EnableGovernance(EnableGovernance { first });
+        cluster.accept(local_actor(), enable);
         let security = grant(1, &["group:security"], Role::Security, "/");
         cluster.accept(local_actor(), put_grant(security));
         let people = [
@@ -875,7 +883,7 @@ fn an_older_cluster_has_no_approvals() {
     let format = 4;
     cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
     let first = Some(grant(0, &["group:admins"], Role::Admin, "/"));
-    let enable = mintmark_proto::mintmark::raft::v1::EnableGovernance { first };
+    let enable = EnableGovernance { first };
     cluster.accept(local_actor(), Body::EnableGovernance(enable));
     cluster.refuse(local_actor(), change_rule(Some(needs(1))), Refusal::Format);
 }

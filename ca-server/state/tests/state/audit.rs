@@ -110,10 +110,15 @@ fn leaves_say_which_selectors_an_entry_had() {
 #[test]
 fn selectors_that_do_not_fit_are_counted_and_those_with_a_token_are_committed() {
     let mut cluster = TestCluster::with_governance();
+    let created = |cluster: &TestCluster| {
+        let mut leaves = cluster.decoded_leaves().into_iter();
+        let last = leaves.rfind(|leaf| leaf.action == "entry.create");
+        last.unwrap().entry.unwrap()
+    };
     let long: Vec<String> = (0..200).map(|n| format!("unix:path:/opt/{n:03}")).collect();
     let long: Vec<&str> = long.iter().map(String::as_str).collect();
     cluster.create(entry("many", AGENT, "/many", &long));
-    let change = cluster.decoded_leaves().pop().unwrap().entry.unwrap();
+    let change = created(&cluster);
     assert_eq!(change.selector_count, 200);
     let listed = change.selectors.len();
     assert!((20..200).contains(&listed), "{listed}");
@@ -121,7 +126,7 @@ fn selectors_that_do_not_fit_are_counted_and_those_with_a_token_are_committed() 
 
     let huge = format!("unix:path:/{}", "x".repeat(2_000));
     cluster.create(entry("huge", AGENT, "/huge", &["unix:uid:1", &huge]));
-    let change = cluster.decoded_leaves().pop().unwrap().entry.unwrap();
+    let change = created(&cluster);
     assert_eq!(change.selectors, [&*commitment(&huge), "unix:uid:1"]);
     assert_eq!(
         change.spiffe_id,
@@ -131,8 +136,8 @@ fn selectors_that_do_not_fit_are_counted_and_those_with_a_token_are_committed() 
 
     let unused = format!("spiffe_id:{}", spiffe_id_text(&token_agent("secret")));
     cluster.create(entry("alias", "/spire/server", "/node/a", &[&unused]));
-    let leaf = cluster.leaves.last().unwrap();
-    let text = String::from_utf8_lossy(leaf);
+    let logged = cluster.leaves.concat();
+    let text = String::from_utf8_lossy(&logged);
     assert!(!text.contains("secret"), "{text}");
     let token = JoinToken {
         token_sha256: sha256_of_text("used"),
@@ -152,7 +157,7 @@ fn selectors_that_do_not_fit_are_counted_and_those_with_a_token_are_committed() 
     cluster.accept(unidentified_actor(), Body::AttestNode(attest));
     let joined = format!("spiffe_id:{}", spiffe_id_text(&token_agent("used")));
     cluster.create(entry("known", "/spire/server", "/node/b", &[&joined]));
-    let change = cluster.decoded_leaves().pop().unwrap().entry.unwrap();
+    let change = created(&cluster);
     assert_eq!(change.selectors, [joined]);
 }
 

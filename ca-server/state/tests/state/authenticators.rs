@@ -12,13 +12,13 @@ use mintmark_state::testing::*;
 
 use super::approvals::{ALICE, BOB, CAROL, Place, needs, taint};
 
-const PAGE: &str = "https://approvals.example.org";
+pub const PAGE: &str = "https://approvals.example.org";
 
-fn page() -> ApprovalPageOrigin {
+pub fn page() -> ApprovalPageOrigin {
     ApprovalPageOrigin::parse(PAGE).unwrap()
 }
 
-fn change_rule(rule: Option<ApprovalRule>, page: &str) -> Body {
+pub fn change_rule(rule: Option<ApprovalRule>, page: &str) -> Body {
     let page = page.to_owned();
     Body::ChangeApprovalRule(ChangeApprovalRule { rule, page })
 }
@@ -41,7 +41,7 @@ fn answer(who: u8, authenticator: &SoftwareAuthenticator, challenge: &[u8; 32]) 
     }
 }
 
-fn add(who: u8, authenticator: &SoftwareAuthenticator) -> Body {
+pub fn add(who: u8, authenticator: &SoftwareAuthenticator) -> Body {
     let challenge = registration_challenge(&spiffe_id_text(&operator_path(who)));
     let authenticator = Some(NewAuthenticator {
         name: "blue key".into(),
@@ -52,7 +52,7 @@ fn add(who: u8, authenticator: &SoftwareAuthenticator) -> Body {
 }
 
 /// The approval that a browser sends, without any session.
-fn approve(place: &Place, who: u8, authenticator: &SoftwareAuthenticator, request: u8) -> Body {
+pub fn approve(place: &Place, who: u8, authenticator: &SoftwareAuthenticator, request: u8) -> Body {
     let action = place.cluster.state.action_sha256(place.request(request));
     Body::ApproveAction(ApproveAction {
         id: id_from_byte(request),
@@ -61,7 +61,7 @@ fn approve(place: &Place, who: u8, authenticator: &SoftwareAuthenticator, reques
     })
 }
 
-fn withdraw(place: &Place) -> Body {
+pub fn withdraw(place: &Place) -> Body {
     let mut all = place.cluster.state.authenticators();
     let id = all.next().unwrap().id.clone();
     Body::WithdrawAuthenticator(WithdrawAuthenticator { id })

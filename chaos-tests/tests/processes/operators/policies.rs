@@ -110,3 +110,71 @@ async fn a_policy_refuses_or_has_others_approve_and_withdrawing_goes_on() {
     dev.json(&["policy", "remove"]);
     grace.json(&words(&create("/db", "unix:uid:1")));
 }
+
+/// Returns the first policy in the guide.
+fn policy_of_the_guide() -> &'static str {
+    let guide = include_str!("../../../../docs/guides/policies.md");
+    let (_, rest) = guide.split_once("```rego\n").unwrap();
+    rest.split_once("```").unwrap().0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_policy_of_the_guide_guards_every_way_to_payments() {
+    let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
+    let dev = DevCluster::start(&[]);
+    dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
+    let settings = ["cluster", "settings", "--oidc-issuer", &provider.issuer];
+    dev.json(&[&settings[..], &["--oidc-client-id", CLIENT_ID]].concat());
+    let grace = person(&dev, &provider, "grace", "admins");
+    let root = format!("spiffe://{}", dev.endpoints().trust_domain);
+    let create = |parent: &str, path: &str| {
+        format!(
+            "entry create --parent-id {root}{parent} --spiffe-id {root}{path} --selector unix:uid:7"
+        )
+    };
+    let made = dev.json(&words(&create("/vm/db", "/payments/db")));
+    let id = made["id"].as_str().unwrap();
+    let value = grace.home().join("value");
+    std::fs::write(&value, "hunter2").unwrap();
+    dev.json(&[
+        "secret",
+        "put",
+        "password",
+        "--file",
+        value.to_str().unwrap(),
+    ]);
+    let file = grace.home().join("policy.rego");
+    std::fs::write(&file, policy_of_the_guide()).unwrap();
+    let file = file.to_str().unwrap();
+    dev.json(&["policy", "set", file]);
+
+    let ways = [
+        create("/mine", "/vm/db"),
+        format!("token generate --spiffe-id {root}/vm/db"),
+        format!("jwt mint --spiffe-id {root}/payments/db --audience bank"),
+        format!("secret allow password {id}"),
+        format!("entry update {id} --spiffe-id {root}/misc --dns-name client.example.org"),
+    ];
+    for way in &ways {
+        grace.run_refused(&words(way), 4, &["MM-1374", "approvals are off"]);
+    }
+    grace.json(&words(&create("/mine", "/web")));
+
+    dev.json(&["policy", "remove"]);
+    for way in &ways {
+        assert_eq!(code(&grace.run(&words(way))), 0, "{way}");
+    }
+    let tried = grace.json(&["policy", "try", file, "--since", "1h"]);
+    let tried = tried.as_array().unwrap();
+    let actions: Vec<_> = tried.iter().map(|one| &one["action"]).collect();
+    let expected = [
+        "entry.create",
+        "token.create",
+        "svid.mint",
+        "secret.allow",
+        "entry.update",
+    ];
+    assert_eq!(json!(actions), json!(expected));
+    let logged = grace.run(&["audit", "list", "-o", "json"]);
+    assert!(String::from_utf8_lossy(&logged.stdout).contains("client.example.org"));
+}

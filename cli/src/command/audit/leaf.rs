@@ -82,11 +82,25 @@ fn line(leaf: &wire::Leaf) -> String {
         let (url, sequence) = (&federation.url, federation.sequence);
         line.push_str(&format!("  bundle {sequence} {url}"));
     }
+    if let Some(changed) = leaf.change.as_ref().and_then(changed_fields) {
+        line.push_str(&format!("  changes {changed}"));
+    }
     if !leaf.reason.is_empty() {
         line.push_str(&format!("  ({})", leaf.reason));
     }
     line.push_str(&format!("  by {}", leaf.actor));
     line
+}
+
+/// Names the fields that an update changed. The JSON output has their values.
+fn changed_fields(change: &wire::Change) -> Option<String> {
+    let fields = || change.fields.iter();
+    let is_update = fields()
+        .any(|one| !one.before.is_empty() || one.field == "spiffe_id" && !one.unchanged.is_empty())
+        && fields().any(|one| one.before.is_empty() || !one.after.is_empty());
+    let changed = fields().filter(|one| one.unchanged.is_empty());
+    let names: Vec<_> = changed.map(|one| one.field.as_str()).collect();
+    (is_update && !names.is_empty()).then(|| names.join(", "))
 }
 
 /// Formats the selectors of a changed entry. Leaves in older formats do not record them.

@@ -20,7 +20,15 @@ pub fn evaluate_policy(question: PolicyQuery) -> Vec<PolicyVerdict> {
     let mut engine = load_policy(policy);
     let judge = |event: &PolicyEvent| {
         let engine = engine.as_mut().map_err(|error| error.clone())?;
-        judge_event(engine, event)
+        let mut verdict = judge_event(engine, event)?;
+        if let Some(former) = event.under_former_action() {
+            let other = judge_event(engine, &former)?;
+            verdict.approvals = verdict.approvals.max(other.approvals);
+            verdict.deny.extend(other.deny);
+            verdict.deny.sort_unstable();
+            verdict.deny.dedup();
+        }
+        Ok(verdict)
     };
     let verdicts = events.iter().map(judge);
     let or_error = |error| PolicyVerdict {
@@ -82,7 +90,8 @@ fn read_rule<T: DeserializeOwned>(engine: &mut Engine, rule: &str) -> Result<Opt
 
 #[cfg(test)]
 mod tests {
-    use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
+    use mintmark_identity::clock::Timestamp;
+    use mintmark_proto::mintmark::audit::v1::{Change, FieldChange};
 
     use super::*;
 
@@ -100,18 +109,24 @@ approvals contains 2 if payments
 "#;
 
     fn judge(policy: &str, path: &str, time_ms: i64) -> PolicyVerdict {
-        let leaf = Leaf {
-            action: "entry.create".to_owned(),
-            time_ms,
-            entry: Some(EntryChange {
-                spiffe_id: format!("spiffe://example.org{path}"),
-                ..EntryChange::default()
-            }),
-            ..Leaf::default()
+        let field = |name: &str, path: &str| FieldChange {
+            field: name.to_owned(),
+            after: vec![format!("spiffe://example.org{path}")],
+            ..FieldChange::default()
         };
+        let change = Change {
+            action: "entry.create".to_owned(),
+            fields: vec![field("spiffe_id", path), field("parent_id", "/node")],
+            ..Change::default()
+        };
+        verdict(policy, &change, time_ms)
+    }
+
+    fn verdict(policy: &str, change: &Change, time_ms: i64) -> PolicyVerdict {
+        let at = Timestamp::from_unix_millis(time_ms);
         let question = PolicyQuery {
             policy: policy.to_owned(),
-            events: vec![PolicyEvent::from(&leaf)],
+            events: vec![PolicyEvent::new(change, "", at)],
         };
         evaluate_policy(question).remove(0)
     }
@@ -125,6 +140,25 @@ approvals contains 2 if payments
         assert_eq!((payments.approvals, payments.deny.len()), (2, 0));
         let refused = judge(POLICY, "/payments/api", saturday);
         assert_eq!(refused.deny, ["payments change on working days only"]);
+    }
+
+    #[test]
+    fn a_rule_with_the_action_names_of_release_0_3_still_denies() {
+        for (rule, action, is_denied) in [
+            ("issuer.create", "issuer.update", true),
+            ("issuer.update", "issuer.update", true),
+            ("issuer.update", "issuer.create", false),
+            ("federation.update", "federation.create", true),
+        ] {
+            let policy =
+                format!("package mintmark\ndeny contains \"no\" if input.action == {rule:?}");
+            let change = Change {
+                action: action.to_owned(),
+                ..Change::default()
+            };
+            let deny = verdict(&policy, &change, 0).deny;
+            assert_eq!(deny.len(), usize::from(is_denied), "{rule} {action}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use ca_server::state::describe_action;
+use ca_server::state::describe_request;
 use mintmark_identity::approval::{ActionStatement, RequestId, verify_approval};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::webauthn::Assertion;
@@ -173,7 +173,7 @@ impl ExportedRequest {
             action: &action,
             changes: &changes,
         };
-        let words = describe_action(&action);
+        let words = describe_request(&action, &changes);
         let words = words.ok_or("this version does not know the action")?;
         let words = words.iter().map(|line| to_one_line(line)).collect();
         let action = statement.sha256();
@@ -245,5 +245,24 @@ impl ExportedApproval {
         let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
         verified.map_err(|error| format!("the log does not have the approval: {error}"))?;
         Leaf::decode(&*proof.extra).map_err(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FROM_RELEASE_0_3: &str = include_str!("evidence/release-0.3.json");
+
+    #[test]
+    fn evidence_from_release_0_3_verifies_and_takes_no_diff() {
+        let mut exported: ExportedRequest = serde_json::from_str(FROM_RELEASE_0_3).unwrap();
+        let written = serde_json::to_string_pretty(&exported).unwrap();
+        assert!(written.lines().eq(FROM_RELEASE_0_3.lines()));
+        let action = exported.verify(None).unwrap().action;
+        assert!(action.contains(&"  dns_names = vault.example.org".to_owned()));
+        // This is a valid list of one empty change, which nobody signed.
+        exported.changes = "0a00".to_owned();
+        assert!(exported.verify(None).unwrap_err().contains("signature"));
     }
 }

@@ -1,0 +1,349 @@
+//! The `input` document of the site policy.
+//!
+//! It is a function of a change, its actor and its time. The audit log records all three, so `mintmark policy try` gets
+//! the same input as the live policy did.
+
+use std::collections::BTreeMap;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{Change, FieldChange, Leaf};
+use serde::{Deserialize, Serialize};
+
+use crate::state::DECISION_ACCEPTED;
+use crate::state::changes::{
+    LEADS_TO, LEADS_TO_TRUNCATED, RecordedChange, SECRETS, values_after, values_before,
+};
+
+const SECONDS_OF_DAY: i64 = 24 * 60 * 60;
+/// 1 January 1970 was a Thursday.
+const WEEKDAYS: [&str; 7] = [
+    "Thursday",
+    "Friday",
+    "Saturday",
+    "Sunday",
+    "Monday",
+    "Tuesday",
+    "Wednesday",
+];
+
+/// The governed actions in audit events from before format 7. Later events record whether they were governed.
+const GOVERNED_BEFORE_FORMAT_7: [&str; 24] = [
+    "approvals.change",
+    "authenticator.add",
+    "authority.append",
+    "authority.prepare",
+    "backup.create",
+    "cluster.epoch",
+    "cluster.format",
+    "entry.create",
+    "entry.update",
+    "federation.create",
+    "federation.update",
+    "grant.confirm",
+    "grant.create",
+    "grant.update",
+    "issuer.create",
+    "issuer.update",
+    "key.rotate",
+    "operator.resume",
+    "secret.allow",
+    "server.admit",
+    "settings.change",
+    "svid.mint",
+    "token.create",
+    "witnesses.change",
+];
+
+/// Selects the version before or after a change.
+type Side = for<'a> fn(&'a Change, &str) -> &'a [String];
+
+/// An action as presented to the policy in `input`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyEvent {
+    /// When the action was requested, as RFC 3339 in UTC.
+    pub time: String,
+    /// The weekday and hour in UTC, provided because calendar functions are not available to the policy.
+    pub weekday: String,
+    pub hour: i64,
+    /// SPIFFE ID of the requester.
+    pub actor: String,
+    pub action: String,
+    /// The target of the action.
+    pub subject: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<EventEntry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_entry: Option<EventEntry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<EventGrant>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_grant: Option<EventGrant>,
+    /// The identity that the action hands out, and those that its holder can obtain.
+    #[serde(default)]
+    pub leads_to: Vec<String>,
+    /// True if `leads_to` and `secrets` are incomplete.
+    #[serde(default)]
+    pub leads_to_truncated: bool,
+    /// The names of the secrets that become readable through the action.
+    #[serde(default)]
+    pub secrets: Vec<String>,
+    /// Every field of the object that is set before the action.
+    #[serde(default)]
+    pub before: BTreeMap<String, Vec<String>>,
+    /// Every field of the object that is set after the action.
+    #[serde(default)]
+    pub after: BTreeMap<String, Vec<String>>,
+}
+
+/// One version of an entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventEntry {
+    pub spiffe_id: String,
+    pub parent_id: String,
+    pub selectors: Vec<String>,
+    pub dns_names: Vec<String>,
+    pub federates_with: Vec<String>,
+    pub admin: bool,
+    pub downstream: bool,
+    /// Empty if the entry does not expire.
+    pub expires_at: String,
+    /// 0 for the cluster's default.
+    pub x509_svid_ttl_seconds: u64,
+    /// 0 for the cluster's default.
+    pub jwt_svid_ttl_seconds: u64,
+}
+
+impl EventEntry {
+    fn new(change: &Change, side: Side) -> Option<Self> {
+        let list = |field| side(change, field).to_vec();
+        let text = |field| side(change, field).first().cloned();
+        let seconds = |field| text(field).and_then(|text| text.parse().ok());
+        Some(Self {
+            spiffe_id: text("spiffe_id")?,
+            parent_id: text("parent_id")?,
+            selectors: list("selectors"),
+            dns_names: list("dns_names"),
+            federates_with: list("federates_with"),
+            admin: text("admin").is_some(),
+            downstream: text("downstream").is_some(),
+            expires_at: text("expires_at").unwrap_or_default(),
+            x509_svid_ttl_seconds: seconds("x509_svid_ttl_seconds").unwrap_or(0),
+            jwt_svid_ttl_seconds: seconds("jwt_svid_ttl_seconds").unwrap_or(0),
+        })
+    }
+}
+
+/// One version of a grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventGrant {
+    pub role: String,
+    pub scope: String,
+    /// The expiry, or empty if there is none.
+    pub until: String,
+    /// The next review, or empty if there is none.
+    pub review_by: String,
+    pub who: Vec<String>,
+}
+
+impl EventGrant {
+    fn new(change: &Change, side: Side) -> Option<Self> {
+        let text = |field| side(change, field).first().cloned();
+        Some(Self {
+            role: text("role")?,
+            scope: text("scope").unwrap_or_default(),
+            until: text("until").unwrap_or_default(),
+            review_by: text("review_by").unwrap_or_default(),
+            who: side(change, "who").to_vec(),
+        })
+    }
+}
+
+fn object_fields(change: &Change, side: Side) -> BTreeMap<String, Vec<String>> {
+    let names = change.fields.iter().map(|one| one.field.as_str());
+    names
+        .filter(|name| ![LEADS_TO, LEADS_TO_TRUNCATED, SECRETS].contains(name))
+        .map(|name| (name.to_owned(), side(change, name).to_vec()))
+        .filter(|(_, values)| !values.is_empty())
+        .collect()
+}
+
+impl PolicyEvent {
+    /// Builds the input for a change that `actor` requests at this time.
+    #[must_use]
+    pub fn new(change: &Change, actor: &str, at: Timestamp) -> Self {
+        let day = at.unix_secs().div_euclid(SECONDS_OF_DAY);
+        let weekday = usize::try_from(day.rem_euclid(7)).ok();
+        let weekday = weekday.and_then(|day| WEEKDAYS.get(day));
+        let own_id = match change.action.as_str() {
+            "svid.mint" => std::slice::from_ref(&change.subject),
+            _ => values_after(change, "spiffe_id"),
+        };
+        Self {
+            time: at.to_string(),
+            weekday: weekday.map_or_else(String::new, |day| (*day).to_owned()),
+            hour: at.unix_secs().rem_euclid(SECONDS_OF_DAY) / 3_600,
+            actor: actor.to_owned(),
+            action: change.action.clone(),
+            subject: change.subject.clone(),
+            entry: EventEntry::new(change, values_after),
+            old_entry: EventEntry::new(change, values_before),
+            grant: EventGrant::new(change, values_after),
+            old_grant: EventGrant::new(change, values_before),
+            leads_to: [own_id, values_after(change, LEADS_TO)].concat(),
+            leads_to_truncated: !values_after(change, LEADS_TO_TRUNCATED).is_empty(),
+            secrets: values_after(change, SECRETS).to_vec(),
+            before: object_fields(change, values_before),
+            after: object_fields(change, values_after),
+        }
+    }
+
+    /// Returns an input without an action, for checking that a policy can be evaluated.
+    #[must_use]
+    pub fn empty() -> Self {
+        Self::new(&Change::default(), "", Timestamp::from_unix_millis(0))
+    }
+
+    /// Rebuilds the input for an assembled audit event. Returns `None` if the policy does not apply to it, or if the
+    /// action was denied anyway.
+    #[must_use]
+    pub fn from_leaf(leaf: &Leaf) -> Option<Self> {
+        let recorded = RecordedChange::from_leaf(leaf).unwrap_or_else(|| RecordedChange {
+            requested_at: Timestamp::from_unix_millis(leaf.time_ms),
+            change: change_before_format_7(leaf),
+        });
+        (recorded.change.governed && leaf.decision == DECISION_ACCEPTED)
+            .then(|| Self::new(&recorded.change, &leaf.actor, recorded.requested_at))
+    }
+
+    /// Returns this event under the action name that release 0.3 gave it, if that differs. The policy must allow both,
+    /// so that a rule written for that release still denies what it did.
+    #[must_use]
+    pub fn under_former_action(&self) -> Option<Self> {
+        let action = match self.action.as_str() {
+            "federation.create" => "federation.update",
+            "issuer.update" => "issuer.create",
+            _ => return None,
+        };
+        Some(Self {
+            action: action.to_owned(),
+            ..self.clone()
+        })
+    }
+}
+
+/// Recovers as much of a change as an earlier format recorded.
+fn change_before_format_7(leaf: &Leaf) -> Change {
+    let action = match leaf.issuance.as_ref().map(|one| one.basis.as_str()) {
+        // The SVID's kind is not part of the policy's input.
+        Some("admin-mint") => "svid.mint",
+        _ => &leaf.action,
+    };
+    let field = |name: &str, after: Vec<String>| FieldChange {
+        field: name.to_owned(),
+        after,
+        ..FieldChange::default()
+    };
+    let time = |millis: i64| {
+        let time = (millis != 0).then(|| Timestamp::from_unix_millis(millis).to_string());
+        time.into_iter().collect()
+    };
+    let mut fields = Vec::new();
+    if let Some(entry) = &leaf.entry {
+        fields.push(field("spiffe_id", vec![entry.spiffe_id.clone()]));
+        fields.push(field("parent_id", vec![entry.parent_id.clone()]));
+        fields.push(field("selectors", entry.selectors.clone()));
+    }
+    if let Some(grant) = &leaf.grant {
+        fields.push(field("role", vec![grant.role.clone()]));
+        fields.push(field("scope", vec![grant.scope.clone()]));
+        fields.push(field("until", time(grant.until_ms)));
+        fields.push(field("review_by", time(grant.review_by_ms)));
+    }
+    Change {
+        action: action.to_owned(),
+        subject: leaf.subject.clone(),
+        fields,
+        governed: GOVERNED_BEFORE_FORMAT_7.contains(&action) && leaf.actor.starts_with("spiffe://"),
+        ..Change::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance};
+    use mintmark_proto::mintmark::raft::v1::command::Body;
+    use mintmark_proto::mintmark::raft::v1::{UpdateEntries, update_entries};
+
+    use super::*;
+    use crate::state::changes::ChangeAssembler;
+    use crate::state::testing::{TestCluster, admin_actor, entry, leaves, spiffe_id_text};
+
+    #[test]
+    fn an_event_from_before_format_7_has_what_the_log_has() {
+        let leaf = Leaf {
+            // A Wednesday.
+            time_ms: 1_798_039_012_000,
+            actor: "spiffe://example.org/ops".to_owned(),
+            action: "entry.create".to_owned(),
+            decision: DECISION_ACCEPTED.to_owned(),
+            entry: Some(EntryChange {
+                spiffe_id: "spiffe://example.org/web".to_owned(),
+                selectors: vec!["unix:uid:33".to_owned()],
+                ..EntryChange::default()
+            }),
+            ..Leaf::default()
+        };
+        let event = PolicyEvent::from_leaf(&leaf).unwrap();
+        assert_eq!(event.time, "2026-12-23T15:16:52Z");
+        assert_eq!((event.weekday.as_str(), event.hour), ("Wednesday", 15));
+        assert_eq!(event.entry.unwrap().selectors, ["unix:uid:33"]);
+        let minted = Leaf {
+            action: "x509.issue".to_owned(),
+            issuance: Some(Issuance {
+                basis: "admin-mint".to_owned(),
+                ..Issuance::default()
+            }),
+            ..leaf.clone()
+        };
+        assert_eq!(PolicyEvent::from_leaf(&minted).unwrap().action, "svid.mint");
+        let local = Leaf {
+            actor: "local".to_owned(),
+            ..leaf
+        };
+        assert_eq!(PolicyEvent::from_leaf(&local), None);
+    }
+
+    #[test]
+    fn the_policy_sees_the_old_entry_and_its_descendants_live_and_in_a_dry_run() {
+        let mut cluster = TestCluster::new();
+        let mut admin = entry("ops", "/node", "/ops", &["unix:uid:1"]);
+        admin.admin = true;
+        cluster.create(admin);
+        cluster.create(entry("db", "/vm", "/payments/db", &["unix:uid:2"]));
+        cluster.create(entry("api", "/node", "/payments/api", &["unix:uid:3"]));
+        let mut moved = entry("api", "/node", "/vm", &["unix:uid:3"]);
+        moved.dns_names = (0..60).map(|n| format!("host{n}.example.org")).collect();
+        let body = Body::UpdateEntries(UpdateEntries {
+            updates: vec![update_entries::Update {
+                entry: Some(moved.clone()),
+                expected_revision: 0,
+            }],
+        });
+        let actor = admin_actor("/ops");
+        let changes = cluster.state.changes_of(&actor, &body);
+        let live = PolicyEvent::new(&changes[0], &actor.spiffe_id, cluster.timestamp());
+        assert_eq!(live.entry.as_ref().unwrap().dns_names, moved.dns_names);
+        let old = live.old_entry.as_ref().unwrap();
+        assert_eq!(old.spiffe_id, spiffe_id_text("/payments/api"));
+        assert_eq!(live.leads_to, ["/vm", "/payments/db"].map(spiffe_id_text));
+
+        let logged = leaves(&cluster.accept(actor, body));
+        assert!(logged.len() > 1, "the names do not fit into one leaf");
+        let mut assembler = ChangeAssembler::default();
+        let events = logged.into_iter().flat_map(|leaf| assembler.push(leaf));
+        let tried: Vec<_> = events.map(|leaf| PolicyEvent::from_leaf(&leaf)).collect();
+        assert_eq!(tried, [Some(live)]);
+    }
+}
