@@ -1,9 +1,7 @@
 //! Authenticates, authorizes and rate-limits every request before it reaches a service.
 //!
-//! Always: a method gets its [`Permit`] from [`RequestGuard::authorize`] before it reads or changes anything; limits come before
-//! cryptography; what strangers want reaches the log only when the state would take it.
-//!
-//! Not here: the services (`api`), and the decision itself (`policy`).
+//! A method obtains its [`Permit`] from [`RequestGuard::authorize`] before it reads or changes anything. Rate limits
+//! are checked before any cryptography. An unauthenticated request reaches the log only if the state would accept it.
 
 pub mod admin_socket_uses;
 pub mod approval;
@@ -11,6 +9,7 @@ pub mod caller;
 pub mod consistency;
 pub mod denials;
 pub mod error;
+pub mod import;
 mod issuance_outcome;
 mod lost_authorities;
 pub mod query_limiter;
@@ -33,6 +32,7 @@ use tonic::Request;
 
 use self::consistency::Consistency;
 use self::error::ApiError;
+use self::import::Import;
 use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use self::rate_limits::RateLimiters;
 use crate::fanout::acknowledgements::AcknowledgementQueue;
@@ -48,11 +48,11 @@ use crate::state::{State, newer_format_needed_message};
 /// Metadata that carries the idempotency key of a mutating request, 32 hexadecimal digits.
 pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
 
-/// How long a server may hear nothing from the leader before it is stale: it then says so to its streams, and
-/// answers no poll.
+/// Time without contact with the leader after which a server is stale. It then notifies its streams and rejects polls.
 pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// The same for what is answered by a role. A role that was ended is of no use after a second, on whichever server.
+/// The staleness limit for requests authorized by a role, so that a revoked role stops working on every server within a
+/// second.
 const ROLES_STALE_AFTER: Duration = Duration::from_secs(1);
 
 /// Guards all API services: authentication, permissions, rate limits and proposals.
@@ -73,7 +73,6 @@ pub struct RequestGuard {
 }
 
 impl RequestGuard {
-    /// The gate of a server.
     #[must_use]
     #[expect(
         clippy::too_many_arguments,
@@ -106,20 +105,28 @@ impl RequestGuard {
         caller::resolve_caller(info, &self.consensus, self.host.clock.now())
     }
 
-    /// Returns the caller with the permit. A refusal that makes agents discard their identity needs a read index to
-    /// confirm it, because this server may be behind.
+    /// Authenticates and authorizes a request. A denial that makes an agent discard its identity is first confirmed
+    /// with a read index, because this server may be behind.
     ///
     /// # Errors
-    /// When policy says no, or nobody confirms that it does.
+    /// Fails if policy denies the request, or the denial cannot be confirmed.
     pub fn authorize<'a, T>(
         &'a self,
         request: &Request<T>,
         action: Action,
     ) -> impl Future<Output = Result<(Caller, Permit), ApiError>> + Send + use<'a, T> {
-        // The request itself is not kept: a stream in it need not be shared between threads.
+        // Do not capture the request: a streaming body need not be `Sync`.
         let info = request.extensions().get::<ConnectionInfo>().cloned();
         let consistency = Consistency::requested_by(request.metadata());
-        async move { self.permit_peer(info, action, consistency).await }
+        let import = Import::from_metadata(request.metadata());
+        async move {
+            let (caller, permit) = self.permit_peer(info, action, consistency).await?;
+            let permit = match import {
+                Some(import) => self.consensus.read(|state| permit.for_import(import, state)),
+                None => permit,
+            };
+            Ok((caller, permit))
+        }
     }
 
     async fn permit_peer(
@@ -185,7 +192,7 @@ impl RequestGuard {
         }
     }
 
-    /// Counts a refusal, if the action gives SVIDs.
+    /// Returns `error`, and counts it as a failed issuance if the action issues SVIDs.
     async fn refused<T>(&self, action: Action, error: ApiError) -> Result<T, ApiError> {
         let refused = std::future::ready(Err(error));
         match action.svid_kind() {
@@ -194,8 +201,7 @@ impl RequestGuard {
         }
     }
 
-    /// Notes that an agent presents its newest SVID. From then on the one before, which somebody may have copied,
-    /// is worthless.
+    /// Records that an agent presented its newest SVID, which invalidates the previous one in case it was copied.
     fn note_use(&self, agent: &AgentCaller) {
         let pending = self.consensus.read(|state| {
             let node = state.agent_record(&agent.id);
@@ -207,8 +213,8 @@ impl RequestGuard {
         }
     }
 
-    /// Takes note of what somebody reads by the private socket, once there are roles that this goes around. Changes have
-    /// leaves of their own.
+    /// Audits reads through the admin socket once roles are enabled, since the socket bypasses them. Changes have their
+    /// own audit events.
     fn note_socket_use(&self, caller: &Caller, action: Action) {
         let is_local = matches!(caller.identity(), CallerIdentity::Local);
         let is_reading = matches!(
@@ -221,12 +227,12 @@ impl RequestGuard {
         }
     }
 
-    /// Waits until the caller may ask what grows with the state: one question at a time.
+    /// Waits for the caller's turn to run a query whose cost grows with the state. Each caller runs one at a time.
     pub async fn acquire_query_slot(&self, caller: &Caller) -> QuerySlot {
         self.query_limiter.acquire(caller.rate_limit_key()).await
     }
 
-    /// Looks at the state for an answer that grows with it, when it is the caller's turn.
+    /// Runs such a query against the state, once it is the caller's turn.
     pub async fn read_with_query_slot<R>(
         &self,
         caller: &Caller,
@@ -237,39 +243,39 @@ impl RequestGuard {
             .read(|state| turn.run_timed(|| read_state(state)))
     }
 
-    /// Notes that what somebody showed of himself as an agent is not accepted.
+    /// Records a failed node attestation.
     pub fn record_failed_attestation(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
             .record_anonymous_refusal(caller, "agent.attest", String::new(), refusal);
     }
 
-    /// The same of an operator.
+    /// Records a failed operator sign-in.
     pub fn record_failed_sign_in(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
             .record_anonymous_refusal(caller, "operator.sign-in", String::new(), refusal);
     }
 
-    /// The same of a token that somebody wanted to exchange.
+    /// Records a rejected token exchange.
     pub fn record_refused_token(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
             .record_anonymous_refusal(caller, "token.exchange", String::new(), refusal);
     }
 
-    /// Notes that an agent was refused a secret for one of its workloads.
+    /// Records that an agent was denied a secret for one of its workloads.
     pub fn record_refused_secret(&self, caller: &Caller) {
         let refusal = Refusal::NotAuthorized;
         self.denials
             .record_refusal(caller, "secret.release", refusal);
     }
 
-    /// Whether an agent may get its next SVID by its key. One that can attest again has to do that, unless it did it
-    /// less than `grace` ago.
+    /// Checks that an agent may renew its SVID by key. One that can re-attest must do so, unless it attested within
+    /// `grace`.
     ///
     /// # Errors
-    /// [`ApiError::MustReattest`].
+    /// Returns [`ApiError::MustReattest`] otherwise.
     pub fn check_may_renew_without_attesting(
         &self,
         agent: &SpiffeId,
@@ -289,12 +295,12 @@ impl RequestGuard {
         Ok(())
     }
 
-    /// Proposes what somebody without an identity wants, unless the state refuses it: then nothing of it
-    /// reaches the log, where a command may not bear a token that still opens something, and which is not
-    /// for strangers to fill. `subject` names what the refusal is about; it must be no secret of the caller.
+    /// Proposes a command for an unauthenticated caller, but only if the state would accept it. A rejected command
+    /// stays out of the log, because it may carry a token that is still valid, and such callers must not be able to
+    /// fill the log. `subject` names the subject of the rejection, and must not reveal a secret of the caller.
     ///
     /// # Errors
-    /// As for [`Self::propose`].
+    /// See [`Self::propose`].
     pub async fn propose_for_anonymous(
         &self,
         caller: &Caller,
@@ -308,7 +314,7 @@ impl RequestGuard {
         let now = self.host.clock.now();
         let foreseen = |state: &State| check_accepted(&state.precheck_command(&actor, &body, now));
         if self.consensus.read(foreseen).is_err() {
-            // What was made a moment ago, on another server, may not have arrived here yet.
+            // Something just created through another server may not have been replicated here yet.
             let read = self.consensus.read_index().await;
             read.map_err(|_| ApiError::StaleState)?;
             let (refused, subject) = self
@@ -326,9 +332,8 @@ impl RequestGuard {
         self.propose(actor, body, None).await
     }
 
-    /// Waits until the state here has all that was acknowledged anywhere. Whoever is refused again
-    /// and again may not keep the leader busy. Whether an SVID has expired, a server whose clock is wrong
-    /// cannot tell.
+    /// Confirms a denial by waiting for a read index. This is rate-limited, so that a repeatedly denied caller cannot
+    /// load the leader. Fails under clock skew, since the server cannot then judge expiry.
     async fn confirm(&self, caller: &Caller) -> Result<(), ApiError> {
         if let Some(skew) = self.consensus.check_clock().skew() {
             return Err(IssueError::ClockSkew(skew).into());
@@ -338,19 +343,19 @@ impl RequestGuard {
         read.map_err(|_| ApiError::StaleState)
     }
 
-    /// Whether agents and the public may see what this server knows. Not if it may be out of date: agents then keep
-    /// what they have, and ask another server.
+    /// Checks that this server's state is fresh enough to serve to agents and the public. Otherwise agents keep their
+    /// state and try another server.
     ///
     /// # Errors
-    /// [`ApiError::StaleState`] when no quorum was heard for [`LEADER_SILENCE_MAX`].
+    /// Returns [`ApiError::StaleState`] after [`LEADER_SILENCE_MAX`] without a quorum.
     pub fn check_fresh(&self) -> Result<(), ApiError> {
         Self::fresh_within(self.consensus.time_since_quorum(), LEADER_SILENCE_MAX)
     }
 
-    /// Whether this server is up to date enough to know if the role behind a permit has ended.
+    /// Checks that this server's state is fresh enough to know whether the permit's role was revoked.
     ///
     /// # Errors
-    /// [`ApiError::StaleState`] when no quorum was heard for a second.
+    /// Returns [`ApiError::StaleState`] after one second without a quorum.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
         match permit.is_granted_by_role() {
             // Distance does not relax this limit.
@@ -366,11 +371,11 @@ impl RequestGuard {
         }
     }
 
-    /// Proposes a command and waits until this server has applied it, unless the site's policy denies it. If others have to
-    /// approve it, a request for it is proposed instead.
+    /// Proposes a command and waits until this server has applied it, unless the site's policy denies it. If the
+    /// command needs approval, an approval request is proposed instead.
     ///
     /// # Errors
-    /// When the log does not take it, or the state refuses it as a whole.
+    /// Fails if the command is not committed, or the state rejects it as a whole.
     pub async fn propose(
         &self,
         actor: Actor,
@@ -382,6 +387,11 @@ impl RequestGuard {
         // Most commands come from agents, which need none: they do not wait for the state.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
             && actor.approved_request.is_empty();
+        let now = self.host.clock.now();
+        let is_misjudged = |state: &State| state.needs_guards_of_format_7(&actor, &body, now);
+        if may_need_approval && self.consensus.read(is_misjudged) {
+            self.check_cluster_format(crate::state::FORMAT_GUARDS)?;
+        }
         if may_need_approval && self.consensus.read(needs_approval) {
             return Box::pin(self.propose_with_approval(actor, body, idempotency_key)).await;
         }
@@ -401,7 +411,7 @@ impl RequestGuard {
     /// error. Safety does not depend on it: `Consensus::propose` checks every command.
     ///
     /// # Errors
-    /// [`ApiError::Refused`], with what to do.
+    /// Returns [`ApiError::Refused`] with upgrade instructions.
     pub fn check_cluster_format(&self, min_format: u32) -> Result<(), ApiError> {
         let present = self.consensus.read(State::format_version);
         if present >= min_format {
@@ -413,10 +423,10 @@ impl RequestGuard {
         })
     }
 
-    /// Whether this is an agent of our own trust domain, as `field` of a request has to name one.
+    /// Checks that `id`, from the request's `field`, is an agent of our trust domain.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if it is not.
     pub fn check_agent_in_trust_domain(
         &self,
         field: &'static str,
@@ -435,8 +445,8 @@ impl RequestGuard {
     }
 }
 
-/// The agent that a refusal is about, if there is one of this name. Otherwise its path is what the caller
-/// sent: perhaps a token of something else.
+/// Returns the agent ID as the audit subject only if that agent exists. Otherwise its path is caller input, which may
+/// be a token for something else.
 pub fn audit_subject_if_agent_known(agent: &SpiffeId) -> impl Fn(&State) -> String {
     move |state| match state.agent_record(agent) {
         Some(_) => agent.to_string(),
@@ -444,7 +454,7 @@ pub fn audit_subject_if_agent_known(agent: &SpiffeId) -> impl Fn(&State) -> Stri
     }
 }
 
-/// What the leaf of a command is called that somebody without an identity can cause.
+/// Returns the audit action of a command that an unauthenticated caller can cause.
 fn leaf_action(body: &command::Body) -> &'static str {
     match body {
         command::Body::AttestNode(_) => "agent.attest",
@@ -457,10 +467,10 @@ fn leaf_action(body: &command::Body) -> &'static str {
     }
 }
 
-/// Turns a refusal of a whole command into an error.
+/// Converts the rejection of a whole command into an error.
 ///
 /// # Errors
-/// When the state refused it.
+/// Fails if the state rejected the command.
 pub fn check_accepted(result: &CommandResult) -> Result<(), ApiError> {
     match result.refusal() {
         Refusal::Unspecified => Ok(()),
@@ -471,10 +481,10 @@ pub fn check_accepted(result: &CommandResult) -> Result<(), ApiError> {
     }
 }
 
-/// The idempotency key of a request, where it brings one.
+/// Returns the request's idempotency key, if it has one.
 ///
 /// # Errors
-/// When there is one and it is malformed.
+/// Fails if the key is malformed.
 pub fn parse_idempotency_key<T>(request: &Request<T>) -> Result<Option<[u8; 16]>, ApiError> {
     let Some(value) = request.metadata().get(IDEMPOTENCY_HEADER) else {
         return Ok(None);

@@ -1,8 +1,7 @@
-//! One member's handle on consensus.
+//! The consensus API used by the rest of the server.
 //!
-//! Responsible for: what the rest of the server asks of consensus. Always holds: a value
-//! read here was applied here; when consensus ends for good, [`Consensus::failed`] says
-//! why. Not here: the parts, and starting them (`start`).
+//! Reads return only locally applied state. If consensus stops permanently, [`Consensus::wait_for_failure`] returns the
+//! cause.
 
 mod error;
 mod start;
@@ -47,7 +46,7 @@ use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError};
 use super::peers::{MESSAGE_LEN_MAX, PeerClients};
 use super::presence::MemberReachability;
-use super::propose::{AppliedProposal, ProposeError, Proposer};
+use super::propose::{AppliedProposal, FormatGate, ProposeError, Proposer};
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
 use super::replicated_state::ReplicatedState;
@@ -61,14 +60,14 @@ use super::type_config::{NodeId, Raft};
 use crate::store::StoreError;
 use crate::store::leaves::ReadLeavesError;
 
-/// Calls of one other member at one time; it has one connection or a few.
+/// Maximum concurrent calls per peer connection. A peer has only a few connections.
 const PEER_STREAMS_MAX: u32 = 1024;
 /// HTTP/2 window of the peer listener. It bounds a snapshot transfer to 27 MB/s at a round trip of 300 ms.
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Pause before a read index is asked for again.
+/// Delay before retrying a read index.
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// One member of the cluster. A clone is another handle.
+/// A cloneable handle to this cluster member.
 pub struct Consensus<S = State>(Arc<Inner<S>>);
 
 impl<S> Clone for Consensus<S> {
@@ -98,6 +97,7 @@ struct Inner<S> {
     leaf_hashes: Arc<OnceLock<Arc<dyn LeafHashes>>>,
     status: StatusWatch,
     proposer: Proposer,
+    format_gate: FormatGate,
     membership: MembershipChanges,
     auth: Arc<dyn PeerAuth>,
     host: Host,
@@ -116,7 +116,7 @@ impl<S> std::fmt::Debug for Consensus<S> {
 }
 
 impl<S: ReplicatedState> Consensus<S> {
-    /// Makes this member the only one of a new cluster, and waits until it leads.
+    /// Creates a single-member cluster and waits until this member is its leader.
     ///
     /// # Errors
     /// See [`BootstrapError`].
@@ -139,13 +139,14 @@ impl<S: ReplicatedState> Consensus<S> {
         }
     }
 
-    /// True if this member takes part in a cluster, or has once.
+    /// Returns true if this member has ever been part of a cluster.
     #[must_use]
     pub fn is_member(&self) -> bool {
         !self.0.log.is_pristine()
     }
 
-    /// Proposes a command and waits until it is applied here.
+    /// Proposes a command and waits until it is applied here. A command that the cluster's format does not allow never
+    /// reaches the log.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -156,31 +157,44 @@ impl<S: ReplicatedState> Consensus<S> {
         idempotency_key: Option<[u8; 16]>,
     ) -> BoxFuture<'_, Result<AppliedProposal, ProposeError>> {
         // The future is large, and would be a part of that of nearly every request.
-        Box::pin(self.0.proposer.propose(body, actor, idempotency_key))
+        Box::pin(async move {
+            self.require_format(S::min_format(&actor, &body)).await?;
+            self.0.proposer.propose(body, actor, idempotency_key).await
+        })
     }
 
-    /// Looks at the state between two commands. Keep it short: commands wait meanwhile.
+    /// Checks that the cluster has this format. A refusal costs a quorum round trip.
+    ///
+    /// # Errors
+    /// [`ProposeError::Format`], or [`ProposeError::NoLeader`] if no quorum confirms the format.
+    pub async fn require_format(&self, needed: u32) -> Result<(), ProposeError> {
+        // Boxed on first use, because it is large and rarely needed.
+        let catch_up = async { Box::pin(self.read_index()).await };
+        let checked = self.0.format_gate.check(needed, catch_up).await;
+        Ok(checked.map_err(|_| ProposeError::NoLeader)??)
+    }
+
+    /// Reads the state between two commands. `reader` blocks apply, so keep it short.
     pub fn read<R>(&self, reader: impl FnOnce(&S) -> R) -> R {
         self.0.machine.read(reader)
     }
 
-    /// Where the state stands; changes after every applied command.
+    /// Watches the state's position, which changes after every applied command.
     #[must_use]
     pub fn watch_position(&self) -> watch::Receiver<StatePosition> {
         self.0.machine.watch_position()
     }
 
-    /// How many snapshots of other members were installed since this process started.
+    /// Returns the number of snapshots installed from other members since this process started.
     #[must_use]
     pub fn snapshots_installed(&self) -> u64 {
         self.0.machine.watch_progress().borrow().snapshots_installed
     }
 
-    /// Waits until the state here has everything that was acknowledged anywhere before
-    /// this call.
+    /// Waits until the local state includes every write acknowledged by any member before this call.
     ///
     /// # Errors
-    /// When no leader confirms that in time.
+    /// Fails if no leader confirms the read index in time.
     pub async fn read_index(&self) -> Result<(), ReadIndexError> {
         let reading = async {
             loop {
@@ -203,7 +217,7 @@ impl<S: ReplicatedState> Consensus<S> {
         let inner = &self.0;
         let (leader, _term) = inner.status.wait_for_leader().await;
         if leader.node == inner.config.node_id {
-            // Asking the others would keep them from electing another leader.
+            // Contacting the followers would keep them from electing another leader.
             if inner.clocks.check().skew().is_some() {
                 return None;
             }
@@ -273,37 +287,36 @@ impl<S: ReplicatedState> Consensus<S> {
         }
     }
 
-    /// The present, for ages that also grow while the machine sleeps.
+    /// Returns the current instant on a monotonic clock that includes suspend.
     #[must_use]
     pub fn now(&self) -> BootInstant {
         self.0.clocks.now()
     }
 
-    /// Looks at this server's clock: how far it is from the voters', and whether it may be used.
+    /// Compares this server's clock with the voters'.
     #[must_use]
     pub fn check_clock(&self) -> ClockState {
         self.0.clocks.check()
     }
 
-    /// Members that answer this one, and itself.
+    /// Returns the members known to be reachable, including this one.
     #[must_use]
     pub fn reachable_members(&self) -> BTreeSet<NodeId> {
         self.0.presence.reachable_members()
     }
 
-    /// Those of these members that do not answer a question that is asked now.
+    /// Probes `members` now and returns those that do not respond.
     pub async fn unreachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.0.membership.unreachable_among(members).await
     }
 
-    /// Members whose state differs from this one's, though they applied the same log.
+    /// Returns the number of members whose state differs from this one's at the same log index.
     #[must_use]
     pub fn diverged_member_count(&self) -> usize {
         self.0.digests.diverged_member_count()
     }
 
-    /// The newest format that every member and each of these servers understand; `None` while one of them
-    /// does not say.
+    /// Returns the newest format supported by every member and all of `servers`, or `None` if one has not reported it.
     #[must_use]
     pub fn common_format_version(&self, servers: BTreeSet<NodeId>) -> Option<u32> {
         let status = self.0.status.get();
@@ -314,32 +327,32 @@ impl<S: ReplicatedState> Consensus<S> {
             .common_format_version(all.filter(|node| *node != own))
     }
 
-    /// The newest format that a server understands, if it has said so lately.
+    /// Returns the newest format that a server supports, if it has reported it recently.
     #[must_use]
     pub fn format_version_of(&self, server: NodeId) -> Option<u32> {
         let other = (server != self.node_id()).then_some(server);
         self.0.formats.common_format_version(other.into_iter())
     }
 
-    /// How far the audit sinks have come that the members share.
+    /// Returns the delivery progress of the shared audit sinks.
     #[must_use]
     pub fn sink_progress(&self) -> &SharedSinkProgress {
         &self.0.sinks
     }
 
-    /// What the members say of themselves, for operators.
+    /// Returns the members' self-reported health.
     #[must_use]
     pub fn member_health(&self) -> &MemberHealth {
         &self.0.member_health
     }
 
-    /// Sets where other members learn which agents this server has seen. Only the first call counts.
+    /// Sets the source for other members' agent presence queries. Only the first call has an effect.
     pub fn set_agent_presence_source(&self, source: Arc<dyn AgentPresenceSource>) {
         // A second call comes from the same server.
         let _ = self.0.agent_presence.local_source.set(source);
     }
 
-    /// What the members have seen of these agents, and the members that do not say.
+    /// Returns all members' sightings of `agents`, and the members that did not respond.
     pub async fn collect_agent_presence(
         &self,
         agents: &[String],
@@ -347,13 +360,12 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.agent_presence.collect_from_members(agents).await
     }
 
-    /// What this member is at the moment.
     #[must_use]
     pub fn role(&self) -> RaftRole {
         self.0.status.get().role
     }
 
-    /// Who leads, as far as this member knows.
+    /// Returns the leader known to this member.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.0.status.get().leader
@@ -364,14 +376,13 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.config.node_id
     }
 
-    /// Role, leader, term and membership, as they change.
+    /// Watches role, leader, term and membership.
     #[must_use]
     pub fn watch_status(&self) -> watch::Receiver<RaftStatus> {
         self.0.status.subscribe()
     }
 
-    /// Adds a member that gets the log but does not vote, through the leader. If it is a member already, this
-    /// changes its address.
+    /// Adds a non-voting member through the leader, or updates the address of an existing member.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -381,11 +392,11 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.membership.change(change).await
     }
 
-    /// Lets a learner vote, through the leader.
+    /// Promotes a learner to voter through the leader.
     ///
     /// # Errors
-    /// [`MembershipError::LogTooFarBehind`] until its log has nearly caught up, [`MembershipError::AuditLeavesMissing`] until
-    /// it holds the audit leaves; try again then.
+    /// Returns [`MembershipError::LogTooFarBehind`] until its log has nearly caught up, and
+    /// [`MembershipError::AuditLeavesMissing`] until it holds the audit leaves. Both are retryable.
     pub async fn promote_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         self.0
             .membership
@@ -393,7 +404,7 @@ impl<S: ReplicatedState> Consensus<S> {
             .await
     }
 
-    /// Takes a member out, through the leader.
+    /// Removes a member through the leader.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -404,10 +415,10 @@ impl<S: ReplicatedState> Consensus<S> {
             .await
     }
 
-    /// Audit leaves of a range; fewer than asked when they take more than `bytes_max`.
+    /// Reads a range of audit leaves, stopping early at `bytes_max`.
     ///
     /// # Errors
-    /// When the range is not all here.
+    /// Fails if part of the range is not available locally.
     pub async fn read_leaves(
         &self,
         range: Range<u64>,
@@ -417,10 +428,10 @@ impl<S: ReplicatedState> Consensus<S> {
         leaves.read(range.start, range.end, bytes_max).await
     }
 
-    /// Stores what is left of audit leaves in their places.
+    /// Overwrites audit leaves with their erased forms.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn replace_leaves(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), StoreError> {
         self.0.machine.leaves().replace(leaves).await
     }
@@ -431,8 +442,8 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.machine.leaves().has_compact_layout()
     }
 
-    /// The first audit leaf whose text another member still needs, and which member that is. The sinks of this
-    /// server have received everything before `first_undelivered`.
+    /// Returns the first audit leaf whose content another member still needs, and that member. Also records that this
+    /// server's sinks have received everything before `first_undelivered`.
     #[must_use]
     pub fn first_needed_leaf(&self, first_undelivered: u64) -> Option<(u64, NodeId)> {
         self.0
@@ -443,48 +454,51 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.leaf_retention.first_leaf_needed_by(others)
     }
 
-    /// Sets the recorded hashes, which take the place of audit leaves that no member has any more. Only the first
-    /// call counts.
+    /// Sets the source of the hashes that replace audit leaves lost on all members. Only the first call has an effect.
     pub fn set_leaf_hashes(&self, hashes: Arc<dyn LeafHashes>) {
-        // A second call brings the same hashes.
+        // A second call would set the same hashes.
         let _ = self.0.leaf_hashes.set(hashes);
     }
 
-    /// The leaves of which only the hashes are left, as of the last check.
+    /// Watches the range of leaves for which only hashes remain, as of the last check.
     #[must_use]
     pub fn watch_lost_leaves(&self) -> watch::Receiver<Range<u64>> {
         self.0.lost_leaves.subscribe()
     }
 
-    /// Makes a snapshot now.
     pub async fn create_snapshot(&self) {
-        // A library that has stopped says so elsewhere.
+        // A stopped openraft is reported elsewhere.
         let _ = self.0.raft.trigger().snapshot().await;
     }
 
-    /// Drops log entries that the last snapshot holds.
+    /// Purges the log entries covered by the last snapshot.
     #[cfg(test)]
     pub(super) async fn purge(&self) {
         let through = self.0.status.get().snapshot_log_index.unwrap_or(0);
         let _ = self.0.raft.trigger().purge_log(through).await;
     }
 
-    /// The library, to be told what a leader would tell it, and the log.
+    /// Exposes openraft and the log, so that tests can act as a leader.
     #[cfg(test)]
     pub(super) fn raft_and_log(&self) -> (&Raft, &LogStore) {
         (&self.0.raft, &self.0.log)
     }
 
-    /// Last entry of the log here.
     #[cfg(test)]
     pub(super) fn last_log_index(&self) -> Option<u64> {
         self.0.log.last_log_id().map(|id| id.index)
     }
 
-    /// Has this member take audit leaves up to `size` for missing, as a snapshot would.
+    /// Marks audit leaves up to `size` as missing, as installing a snapshot would.
     #[cfg(test)]
     pub(super) fn mark_leaves_missing(&self, size: u64) {
         self.0.machine.leaves().extend_to(size);
+    }
+
+    /// Proposes without checking the format first, as release 0.3 does.
+    #[cfg(test)]
+    pub(super) fn unchecked_proposer(&self) -> &Proposer {
+        &self.0.proposer
     }
 
     /// Changes the state behind the log's back, as rotten memory would.
@@ -493,7 +507,7 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.machine.corrupt_state(change);
     }
 
-    /// The services of the peers' port.
+    /// Returns the gRPC routes of the peer port.
     #[must_use]
     pub fn peer_routes(&self) -> Routes {
         let inner = &self.0;
@@ -515,6 +529,7 @@ impl<S: ReplicatedState> Consensus<S> {
             member_health: inner.member_health.clone(),
             agent_presence: inner.agent_presence.clone(),
             proposer: inner.proposer.clone(),
+            format_gate: inner.format_gate.clone(),
             membership: inner.membership.clone(),
             snapshot_lock: tokio::sync::Mutex::new(()),
             log_limiter: CallerLogLimiter::default(),
@@ -525,7 +540,7 @@ impl<S: ReplicatedState> Consensus<S> {
         Routes::new(server)
     }
 
-    /// Serves the peers' port until the drain begins.
+    /// Serves the peer port until draining starts.
     pub async fn serve_peers(
         &self,
         listener: Box<dyn Listener>,
@@ -535,7 +550,7 @@ impl<S: ReplicatedState> Consensus<S> {
         let limits = GrpcLimits {
             connections: ConnectionLimits::default(),
             max_concurrent_streams: PEER_STREAMS_MAX,
-            // Each call of a peer brings its own, and a large snapshot takes minutes.
+            // Peer calls carry their own deadlines, and a large snapshot takes minutes.
             default_deadline: None,
             flow_control_window_bytes: PEER_WINDOW_BYTES,
             ..GrpcLimits::default()
@@ -549,7 +564,7 @@ impl<S: ReplicatedState> Consensus<S> {
         server.serve(listener, &self.0.tasks, drain).await;
     }
 
-    /// Waits until consensus has ended for good on this server, and says why.
+    /// Waits until consensus stops permanently on this server, and returns the cause.
     pub async fn wait_for_failure(&self) -> RaftFault {
         let inner = &self.0;
         let mut expelled = inner.peers.sessions().watch_expulsion();
@@ -557,8 +572,7 @@ impl<S: ReplicatedState> Consensus<S> {
         let mut diverged = inner.digests.watch_divergence();
         tokio::select! {
             biased;
-            // The first that is true names the cause: a server that differs also stops the library, which only says
-            // that it ended.
+            // Ordered by specificity: divergence also stops openraft, which reports only that it stopped.
             Ok(Some(divergence)) = async {
                 diverged.wait_for(Option::is_some).await.map(|found| *found)
             } => RaftFault::Diverged(divergence),
@@ -581,7 +595,7 @@ impl<S: ReplicatedState> Consensus<S> {
         }
     }
 
-    /// Leaves consensus in order: what was applied is durable afterwards.
+    /// Shuts down gracefully, making everything applied durable.
     pub async fn shutdown(&self) {
         // A panic in the library was reported when it happened.
         let _ = self.0.raft.shutdown().await;

@@ -1,8 +1,6 @@
-//! Consensus: one log, replicated, and the state that it yields.
+//! Raft consensus: replicates proposed commands, applies them locally, and persists the result ([`store`]).
 //!
-//! Responsible for: everything between a proposed command and its local application, and
-//! what a server stores of it ([`store`]). Always holds: openraft and its types stay in
-//! here. Not here: what commands do (`mintmark_state`).
+//! openraft's types do not leak out of this crate. The commands themselves are defined in `mintmark_state`.
 
 #![allow(
     missing_docs,
@@ -16,7 +14,7 @@ mod clocks;
 mod compare;
 mod config;
 mod consensus;
-// Public for the fuzzer and its seeds alone.
+// Public only for the fuzzer and its seeds.
 mod agent_presence;
 #[doc(hidden)]
 pub mod convert;
@@ -63,7 +61,7 @@ pub use self::links::LinkStatistics;
 pub use self::lost_leaves::LeafHashes;
 pub use self::membership::MembershipError;
 pub use self::open::OpenError;
-pub use self::propose::{AppliedProposal, COMMAND_LEN_MAX, ProposeError};
+pub use self::propose::{AppliedProposal, COMMAND_LEN_MAX, FormatTooOld, ProposeError};
 pub use self::replicated_state::{AppliedCommand, ReplicatedState};
 pub use self::salvage::{SalvagedMember, salvage_member};
 pub use self::sink_progress::SINKS_MAX;

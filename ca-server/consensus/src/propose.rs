@@ -13,6 +13,7 @@
 //! message about it is still under way.
 
 mod batcher;
+mod format_gate;
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 pub use self::batcher::ProposalBatcher;
+pub use self::format_gate::{FormatGate, FormatTooOld};
 use super::clocks::{ClockOffset, MemberClocks};
 use super::config::RaftConfig;
 use super::member_addresses::RemoteMember;
@@ -59,6 +61,9 @@ pub enum ProposeError {
     /// It is longer than the log takes; it changes nothing.
     #[error("the command is too long")]
     TooLarge,
+    /// The cluster's format does not allow it yet; it changes nothing.
+    #[error(transparent)]
+    Format(#[from] FormatTooOld),
     /// This server's clock is wrong; it changes nothing.
     #[error("this server's clock is {0}, so it does not propose")]
     ClockSkew(ClockOffset),

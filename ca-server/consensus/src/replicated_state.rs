@@ -1,19 +1,17 @@
-//! What consensus needs of the state it replicates.
+//! The interface between the log and the replicated state.
 //!
-//! Responsible for: the seam between the log and the state machine. Always holds: apply
-//! is a function of the state, the index and the command alone. Not here: the state of
-//! a trust domain (`mintmark_state`), which is the one real implementation; the tests of
-//! this module bring a small one.
+//! `apply` must depend only on the state, the index and the command. `mintmark_state` is the production implementation;
+//! tests use a smaller one.
 
 use std::error::Error;
 
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::{FORMAT_COMPACT_AUDIT_LOG, State, StatePosition};
 
-/// What a command did.
+/// The outcome of applying a command.
 #[derive(Debug, Clone, Default)]
 pub struct AppliedCommand {
-    /// For whoever proposed it.
+    /// Returned to the proposer.
     pub result: pb::CommandResult,
     /// Audit leaves that it appended, in order.
     pub leaves: Vec<Vec<u8>>,
@@ -26,20 +24,26 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
     /// The state before the first command.
     fn initial() -> Self;
 
-    /// False for a command that only a newer server knows how to apply.
+    /// Returns false for a command that only a newer server can apply.
     fn is_known_command(command: &pb::Command) -> bool;
+
+    /// Returns the first format in which this actor's command may be written to the log.
+    fn min_format(actor: &pb::Actor, body: &pb::command::Body) -> u32;
+
+    /// Returns the format that all members use. It never decreases.
+    fn format_version(&self) -> u32;
 
     /// Applies the command with this number. Numbers rise by one and are never used
     /// twice; they are the same on every member.
     fn apply(&mut self, index: u64, command: &pb::Command) -> AppliedCommand;
 
-    /// The whole state, so that equal states have equal bytes.
+    /// Encodes the whole state deterministically.
     fn encode(&self) -> Vec<u8>;
 
-    /// The state that [`ReplicatedState::encode`] wrote.
+    /// Decodes the output of [`ReplicatedState::encode`].
     ///
     /// # Errors
-    /// When the bytes are not a state.
+    /// Fails if the bytes are not a valid state.
     fn decode(bytes: &[u8]) -> Result<Self, Box<dyn Error + Send + Sync>>;
 
     /// Position of the last applied command.
@@ -64,6 +68,14 @@ impl ReplicatedState for State {
 
     fn is_known_command(command: &pb::Command) -> bool {
         mintmark_state::is_known_command(command)
+    }
+
+    fn min_format(actor: &pb::Actor, body: &pb::command::Body) -> u32 {
+        mintmark_state::min_format(actor, body)
+    }
+
+    fn format_version(&self) -> u32 {
+        Self::format_version(self)
     }
 
     fn apply(&mut self, index: u64, command: &pb::Command) -> AppliedCommand {

@@ -1,10 +1,8 @@
-//! The answering side of the peers' protocol.
+//! The server side of the peer protocol. [`super::network`] is the client side.
 //!
-//! Responsible for: checking who calls, then handing the message to whom it concerns.
-//! Always holds: certificate, cluster, store and process of the caller are checked
-//! before openraft or anything else sees the message; what changes the log or the membership
-//! is taken from members alone that the list has; snapshots are bounded and checked
-//! before they are installed. Not here: the calling side ([`super::network`]).
+//! - The caller's certificate, cluster, store and process are verified before any message is dispatched.
+//! - Only listed members may change the log or the membership.
+//! - Snapshots are size-limited and verified before they are installed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +34,7 @@ use super::log_store::LogStore;
 use super::member_addresses::MemberAddresses;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError, outcome_to_pb};
-use super::propose::Proposer;
+use super::propose::{FormatGate, ProposeOutcome, Proposer};
 use super::quorum::QuorumTracker;
 use super::read_index::ReadIndex;
 use super::session::{HelloError, PROTOCOL_VERSION, PeerRefusal, PeerSessions};
@@ -47,11 +45,11 @@ use super::state_machine::ApplyProgress;
 use super::type_config::{LogId, NodeId, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::store::leaves::{LeafStore, ReadLeavesError};
 
-/// Longest that a forwarded proposal is waited for.
+/// Maximum time to wait for a forwarded proposal.
 const PROPOSE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// Time for the next part of a snapshot to come.
+/// Timeout for each snapshot chunk.
 const SNAPSHOT_PART_TIMEOUT: Duration = Duration::from_secs(10);
-/// First piece of memory for a snapshot; it grows with what really arrives.
+/// Initial capacity of the snapshot buffer. It grows only as data arrives.
 const SNAPSHOT_BUFFER_LEN: usize = 1024 * 1024;
 
 pub struct PeerService {
@@ -67,23 +65,36 @@ pub struct PeerService {
     pub digests: StateDigests,
     pub quorum: QuorumTracker,
     pub leaves: LeafStore,
-    /// How far the shared audit sinks are.
     pub sinks: SharedSinkProgress,
-    /// Audit leaves that members still need.
     pub leaf_retention: LeafRetentionTracker,
-    /// What this member says of itself.
     pub member_health: MemberHealth,
-    /// Agents that were seen.
     pub agent_presence: AgentPresenceCollector,
     pub proposer: Proposer,
+    pub format_gate: FormatGate,
     pub membership: MembershipChanges,
     /// One snapshot at a time: each may take gigabytes.
     pub snapshot_lock: tokio::sync::Mutex<()>,
-    /// Of refused callers, which may be servers that were removed and ask for ever.
+    /// Limits logging of rejected callers, since a removed server may retry forever.
     pub log_limiter: CallerLogLimiter,
 }
 
 impl PeerService {
+    /// Proposes another member's command, unless the cluster's format does not allow it.
+    async fn propose_forwarded(&self, command: pb::Command) -> ProposeOutcome {
+        let catch_up = async {
+            let index = self.reads.confirm().await.map_err(drop)?;
+            let mut progress = self.progress.clone();
+            let reached = progress.wait_for(|now| now.has_applied(index)).await;
+            reached.map(drop).map_err(drop)
+        };
+        let needed = self.format_gate.needed_by(&command);
+        match self.format_gate.check(needed, catch_up).await {
+            Ok(Ok(())) => self.proposer.propose_forwarded(command).await,
+            Ok(Err(refusal)) => refusal.into(),
+            Err(()) => ProposeOutcome::NotAccepted { leader: None },
+        }
+    }
+
     /// Who makes this call.
     fn caller<M>(&self, request: &Request<M>, is_hello: bool) -> Result<NodeId, Status> {
         let checked = self.check_caller(request.metadata(), request.extensions(), is_hello);
@@ -208,7 +219,7 @@ impl PeerService {
     }
 }
 
-/// One snapshot is received at a time: a sender that died must not keep out the next leader's.
+/// Receives the next chunk, with a timeout so that a dead sender cannot block the next leader's snapshot.
 async fn next_part(
     parts: &mut Streaming<pb::SnapshotChunk>,
 ) -> Result<Option<pb::SnapshotChunk>, Status> {
@@ -286,7 +297,7 @@ impl Peer for PeerService {
             self.record_leader_report(vote, committed, age, echo_ms);
         }
         let answer = self.append(message).await?;
-        // A leader that was replaced knows nothing of today's quorum.
+        // A deposed leader's report says nothing about the current quorum.
         if known_vote != Some(vote) && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.record_leader_report(vote, committed, age, echo_ms);
         }
@@ -348,12 +359,12 @@ impl Peer for PeerService {
         }
         if !self.auth.is_known_member(node) {
             // It may have been removed, or the list here is behind. Not accepted: it tries again.
-            let unheard = super::propose::ProposeOutcome::NotAccepted { leader: None };
+            let unheard = ProposeOutcome::NotAccepted { leader: None };
             return Ok(self.answer(unheard.into_pb()));
         }
         let time = Duration::from_millis(message.deadline_ms).min(PROPOSE_TIMEOUT_MAX);
-        let verdict = tokio::time::timeout(time, self.proposer.propose_forwarded(command)).await;
-        let verdict = verdict.unwrap_or(super::propose::ProposeOutcome::Unknown);
+        let verdict = tokio::time::timeout(time, self.propose_forwarded(command)).await;
+        let verdict = verdict.unwrap_or(ProposeOutcome::Unknown);
         Ok(self.answer(verdict.into_pb()))
     }
 
@@ -376,7 +387,7 @@ impl Peer for PeerService {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         self.caller(&request, false)?;
-        // Asking the others would keep them from electing another leader.
+        // Contacting the followers would keep them from electing another leader.
         if self.clocks.check().skew().is_some() {
             return Err(Status::failed_precondition(
                 "this server's clock is wrong, so it no longer leads",

@@ -15,6 +15,7 @@ mod cluster;
 mod crashes;
 mod distance;
 mod divergence;
+mod formats;
 mod harness;
 mod leaf_blocks;
 mod links;

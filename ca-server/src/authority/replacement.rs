@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use super::rotation::plan::ROTATED_KINDS;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, State};
+use crate::state::State;
 
 /// Specifies which authorities to replace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,6 @@ pub async fn start_replacement(
     replacement_request: ReplacementRequest,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
-    guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let running = |state: &State| {
         let running = state.running_replacement()?;
         let same = running
@@ -85,7 +84,6 @@ pub async fn control_replacement(
     order: Order,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<(), ApiError> {
-    guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     let order = order.into();
     let body = command::Body::ControlReplacement(ControlReplacement { order });
     guard.propose(actor, body, idempotency_key).await?;

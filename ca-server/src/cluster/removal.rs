@@ -1,12 +1,11 @@
-//! Removing a server.
+//! Removes a server from the cluster.
 //!
-//! Always: first the state says that a server is to leave, then it leaves the Raft group, and only
-//! then is it forgotten. Its vote may be needed until the membership has changed, above all in a
-//! cluster of two. Any leader can take the next step (`reconcile`). Nobody is removed while there is no quorum: the
-//! command would wait in the log of a leader that has lost the others, and take out a healthy server when they are back
-//! and nobody thinks of it any more.
+//! The server is marked as leaving in the state, then leaves the Raft group, and only then is its record deleted. Its
+//! vote may be needed until the membership has changed, especially in a cluster of two. Any leader can continue the
+//! process (`reconcile`), and `authority::rotation` replaces keys that the server may have kept.
 //!
-//! Not here: the keys that the server may have kept (`authority::rotation` replaces them).
+//! Removal is rejected without a quorum. The command would otherwise wait in an isolated leader's log, and unexpectedly
+//! remove a healthy server once the quorum returns.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,16 +16,16 @@ use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, RemoveServer, command};
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, State};
+use crate::state::State;
 
-/// How long a caller waits until the server has left. With most of the others there it takes a moment.
+/// How long a caller waits for the server to leave. With a quorum, that takes a moment.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes a server out, and waits a while until it has left; false if it has not yet. A server whose keys somebody else
-/// may have is `compromised`, which can also be said when it has left.
+/// Removes a server and waits briefly for it to leave. Returns false if it has not left yet. `compromised` marks its
+/// keys as possibly exposed, and may also be set after it has left.
 ///
 /// # Errors
-/// When the cluster does not take it, or could not go on without this server.
+/// Fails if the cluster rejects the command or could not operate without this server.
 pub async fn remove_server(
     guard: &RequestGuard,
     actor: Actor,
@@ -43,9 +42,6 @@ pub async fn remove_server(
             kind: Refusal::Conflict,
             detail: "none of the remaining servers has a vote".to_owned(),
         });
-    }
-    if compromised {
-        guard.check_cluster_format(FORMAT_AUTHORITY_REPLACEMENT)?;
     }
     check_quorum(guard, request).await?;
     let body = RemoveServer {
@@ -68,7 +64,7 @@ fn is_voter(guard: &RequestGuard, node_id: u64) -> bool {
         .contains(&node_id)
 }
 
-/// Who votes when this server is gone, and those that are leaving already.
+/// Returns the voters that remain without this server and any others that are leaving.
 #[must_use]
 pub fn remaining_voters(guard: &RequestGuard, node_id: u64) -> BTreeSet<u64> {
     let voters = guard.consensus.watch_status().borrow().voters.clone();
@@ -81,8 +77,8 @@ pub fn remaining_voters(guard: &RequestGuard, node_id: u64) -> BTreeSet<u64> {
     })
 }
 
-/// Most voters have to be there now, and most of those that stay. The leader has just heard from a quorum when this
-/// returns, so the command that follows does not have to wait for one.
+/// Checks that majorities of both the current and the remaining voters are reachable. On return the leader has just
+/// confirmed its quorum, so the following command does not wait for one.
 async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Result<(), ApiError> {
     let consensus = &guard.consensus;
     if let ClockState::Skewed(offset) = consensus.check_clock() {
@@ -115,7 +111,7 @@ fn is_majority_there(voters: &BTreeSet<u64>, unreachable_servers: &BTreeSet<u64>
     there.saturating_mul(2) > voters.len()
 }
 
-/// What people call these servers.
+/// Formats the names of these servers.
 fn names<'a>(guard: &RequestGuard, servers: impl IntoIterator<Item = &'a u64>) -> String {
     let name = |state: &State, node_id: &u64| match state.server(*node_id) {
         Some(server) => server.name.clone(),
@@ -128,13 +124,13 @@ fn names<'a>(guard: &RequestGuard, servers: impl IntoIterator<Item = &'a u64>) -
     names.join(", ")
 }
 
-/// Waits until the state has forgotten a server that was removed. The removed server itself never applies that
-/// command, so there it is enough that it is no longer a member.
+/// Waits until a removed server's record is deleted. The removed server never applies that command, so there it waits
+/// only until it is no longer a member.
 pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
     let (mut status, mut applied) = (consensus.watch_status(), consensus.watch_position());
     let is_own = node_id == consensus.node_id();
     loop {
-        // Marked as seen before the state is read: what comes meanwhile has it read again.
+        // Mark as seen before reading, so that a concurrent change triggers another read.
         applied.borrow_and_update();
         let is_member = !status.borrow_and_update().has_left(node_id);
         let is_out = consensus.read(|state| match state.server(node_id) {
@@ -149,7 +145,7 @@ pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
             seen = applied.changed() => seen,
         };
         if seen.is_err() {
-            // Consensus has ended here, which says nothing about the server.
+            // Consensus has stopped locally, which says nothing about the removal.
             return std::future::pending().await;
         }
     }

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::admission::{Admission, Overloaded};
 use super::prepared::PreparedSvid;
-use crate::state::ISSUANCE_CLOCK_SKEW_MAX;
+use crate::state::{FORMAT_FIRST, ISSUANCE_CLOCK_SKEW_MAX, State, intent_format};
 
 /// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;
@@ -204,6 +204,36 @@ impl IntentBatcher {
     /// Commits what was prepared, in order. `actor` is set when the leaves must name somebody else
     /// than this server and the requesting agent.
     pub async fn commit<P: PreparedSvid>(
+        &self,
+        actor: Option<Actor>,
+        prepared: Vec<P>,
+        slot: Option<WorkSlot>,
+    ) -> Vec<Result<Committed<P>, CommitError>> {
+        let format_of = |one: &P| intent_format(one.intent());
+        let needed = prepared.iter().map(format_of).max().unwrap_or(FORMAT_FIRST);
+        let checked = self.consensus.require_format(needed).await;
+        let refusal = match checked {
+            Ok(()) => return self.enqueue(actor, prepared, slot).await,
+            Err(ProposeError::Format(refusal)) => CommitError::Refused {
+                kind: Refusal::Format,
+                detail: refusal.to_string(),
+            },
+            Err(error) => CommitError::Propose(error),
+        };
+        // A premature intent must not share a command with others, because the whole command would be refused.
+        let format = self.consensus.read(State::format_version);
+        let is_allowed = |one: &P| format_of(one) <= format;
+        let verdicts: Vec<bool> = prepared.iter().map(is_allowed).collect();
+        let allowed = prepared.into_iter().filter(is_allowed).collect();
+        let mut outcomes = self.enqueue(actor, allowed, slot).await.into_iter();
+        let outcome = |is_allowed: bool| match is_allowed {
+            true => outcomes.next(),
+            false => Some(Err(refusal.clone())),
+        };
+        verdicts.into_iter().filter_map(outcome).collect()
+    }
+
+    async fn enqueue<P: PreparedSvid>(
         &self,
         actor: Option<Actor>,
         prepared: Vec<P>,

@@ -305,6 +305,7 @@ const RIGHTS: &[(&str, &str)] = &[
     ("mintmark.cluster.ControlReplacement", "-"),
     ("mintmark.cluster.LocateAgents", "ASTDU"),
     ("mintmark.cluster.ExplainEntries", "ASTDU"),
+    ("mintmark.cluster.ExplainAccess", "ASTDU"),
     ("mintmark.cluster.FindEntries", "ASTDU"),
     ("mintmark.cluster.ListExpiring", "ASTDU"),
     ("mintmark.compliance.RecordReport", "ASTDU"),

@@ -1,10 +1,7 @@
-//! Errors of the API, and the one place where they become gRPC statuses.
+//! API errors and their only conversion to gRPC statuses.
 //!
-//! Always: a status carries a stable code, says what and why, and names the next step; its details hold
-//! the code as `google.rpc.ErrorInfo`, and SPIRE's `PermissionDeniedDetails` where an agent has to act on
-//! it. Nothing secret is in a message.
-//!
-//! Not here: errors before the API is up (`app::error`).
+//! A status has a stable code, the cause and the next step. Its details carry the code as `google.rpc.ErrorInfo`, plus
+//! SPIRE's `PermissionDeniedDetails` if an agent must act on it. Messages never contain secrets.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -46,108 +43,95 @@ use crate::policy::{AccessDenied, AgentDenial, OperatorDenial};
 /// `domain` of our `ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "mintmark";
 
-/// Why a request is not granted.
+/// A failed API request.
 #[derive(Debug, Error)]
 pub enum ApiError {
-    /// Policy says no.
     #[error(transparent)]
     Denied(#[from] AccessDenied),
-    /// The caller asks too often.
     #[error("too many requests; wait {} ms", .wait.as_millis())]
     RateLimited {
-        /// How long to wait.
+        /// Time until a retry can succeed.
         wait: Duration,
     },
     /// The request was shed.
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
-    /// A field does not hold what it must.
+    /// A request field is invalid.
     #[error("{field} {problem}")]
     Invalid {
         field: &'static str,
-        /// What is wrong with it.
         problem: String,
     },
-    /// A field of a message that has its own conversion.
+    /// A field failed conversion from its wire format.
     #[error("{}", .0.full_message())]
     Convert(#[from] ConvertError),
-    /// More than is taken at once.
     #[error("{item_name} is larger than {limit}")]
     TooLarge {
         item_name: &'static str,
-        /// How much is taken.
         limit: usize,
     },
-    /// It does not exist.
     #[error("{item_name} does not exist")]
     NotFound { item_name: String },
-    /// The caller changes an entry as it was before somebody else changed it.
+    /// The entry was modified after the revision that the caller based its change on.
     #[error(
         "entry {id} is at revision {revision}, and this change was made from revision {base_revision}"
     )]
     EntryChanged {
         id: EntryId,
         revision: u64,
-        /// The one that the caller saw.
         base_revision: u64,
     },
-    /// The method is not offered.
     #[error("{method} is not offered: {alternative}")]
     NotOffered {
         method: &'static str,
         /// What to use instead.
         alternative: &'static str,
     },
-    /// The signing request is not acceptable.
     #[error("the certificate signing request is not acceptable: {0}")]
     Csr(#[source] CsrError),
-    /// The SVID was not issued.
     #[error(transparent)]
     Issue(IssueError),
-    /// The log did not take the command.
+    /// The command was not committed.
     #[error("the cluster did not take the request: {0}")]
     Propose(#[source] ProposeError),
     /// The replicated state refused the command.
     #[error("{detail}")]
     Refused {
-        /// On what ground.
+        /// The reason code.
         kind: Refusal,
         detail: String,
     },
-    /// The rotation job did not make the step.
+    /// The rotation step failed.
     #[error(transparent)]
     Rotation(#[from] RotationError),
     /// A key cannot be used.
     #[error(transparent)]
     Keyring(#[from] KeyringError),
-    /// The node has not shown which it is.
+    /// Node attestation failed.
     #[error(transparent)]
     Attestation(#[from] AttestationError),
-    /// An operator has not shown who they are.
+    /// Operator authentication failed.
     #[error(transparent)]
     SignIn(#[from] SignInError),
-    /// Somebody else's token cannot be exchanged.
+    /// A third-party token cannot be exchanged.
     #[error(transparent)]
     ProgramToken(#[from] ProgramTokenError),
-    /// The agent must come back by attesting.
     #[error("this agent renews by attesting again")]
     MustReattest,
     #[error("the nonce is unknown, used or expired")]
     InvalidResumeNonce,
     #[error("the agent cannot resume: {0}")]
     InvalidResumeProof(Cow<'static, str>),
-    /// The caller is ahead.
     #[error("this server is behind the position that the caller has seen")]
     ServerBehind,
-    /// Agents remember more than the state does.
+    /// Agents have seen a later state than this server has, which indicates a restore.
     #[error(
         "agents remember a later state than this server has, so nothing is issued until an operator confirms the restore"
     )]
     IssuanceHeld,
-    /// The backup could not be made.
     #[error("no backup can be made: {0}")]
     Backup(String),
-    /// Others have to approve it first.
+    /// The action requires approval.
     #[error(
         "somebody else has to approve this before {until}: request {request}{}. An admin, or somebody with the role security, \
          runs `mintmark request approve {request}`. Then repeat the call with the metadata \
@@ -157,12 +141,11 @@ pub enum ApiError {
     ApprovalNeeded {
         /// The id of the request.
         request: String,
-        /// When it ends.
+        /// Expiry of the request.
         until: Timestamp,
-        /// When it is carried out by itself.
+        /// When the request is executed automatically.
         due: Option<Timestamp>,
     },
-    /// The site's policy says no.
     #[error("the policy of this cluster refuses it: {0}")]
     PolicyDenied(String),
     /// The site's policy cannot be evaluated.
@@ -170,48 +153,42 @@ pub enum ApiError {
         "the policy of this cluster has an error, so whatever it is asked about is refused: {0}"
     )]
     PolicyFailed(String),
-    /// Nothing comes of the request.
+    /// The approval request ended without being executed.
     #[error("request {request} {outcome}")]
     RequestEnded {
         /// The id of the request.
         request: String,
-        /// What became of it.
         outcome: &'static str,
     },
-    /// The answer could be outdated.
+    /// The response could be stale.
     #[error("this server has lost touch with the quorum")]
     StaleState,
-    /// What must not happen later does not happen without a quorum.
+    /// There is no quorum for a change that must not be applied later.
     #[error(
         "this needs most of the servers, and these do not answer: {unreachable_servers}. Nothing was changed, and nothing will be later"
     )]
     NoQuorum {
-        /// The servers that do not answer.
+        /// Names of the unreachable servers.
         unreachable_servers: String,
     },
-    /// The cluster could not go on.
+    /// The cluster would lose its quorum.
     #[error(
         "the cluster would stop without this server, because these do not answer: {unreachable_servers}"
     )]
     QuorumAtRisk {
-        /// The servers that do not answer.
+        /// Names of the unreachable servers.
         unreachable_servers: String,
     },
-    /// The server is not ready for this request.
     #[error("this server is not ready: {0}")]
     NotReady(&'static str),
-    /// Not any more.
     #[error("this server is shutting down")]
     ShuttingDown,
-    /// Outside the audit log.
     #[error("{item_name} is outside the log, which has {size} leaves")]
     OutsideAuditLog {
-        /// What was asked for, such as a leaf with its index.
+        /// The requested item, such as a leaf with its index.
         item_name: String,
-        /// The size of the log.
         size: u64,
     },
-    /// No checkpoint yet.
     #[error("no checkpoint is signed yet")]
     NoCheckpoint,
     /// Leaves that this server has not fetched yet.
@@ -220,7 +197,6 @@ pub enum ApiError {
     /// The bundle of another trust domain was not refreshed.
     #[error(transparent)]
     RefreshBundle(#[from] RefreshError),
-    /// Others cannot fetch the trust bundle here.
     #[error(
         "this server has no bundle endpoint, where others fetch the trust bundle: set `federation.listen` in its configuration, or ask a \
          server that has one"
@@ -231,8 +207,19 @@ pub enum ApiError {
     Internal(String),
 }
 
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Format(refusal) => Self::Refused {
+                kind: Refusal::Format,
+                detail: refusal.to_string(),
+            },
+            error => Self::Propose(error),
+        }
+    }
+}
+
 impl ApiError {
-    /// A field that does not hold what it must.
     #[must_use]
     pub fn invalid(field: &'static str, problem: impl ToString) -> Self {
         Self::Invalid {
@@ -286,7 +273,7 @@ impl ApiError {
             Self::OutsideAuditLog { .. } => (code::AUDIT_RANGE, GrpcCode::OutOfRange),
             Self::NoCheckpoint => (code::NO_CHECKPOINT, GrpcCode::NotFound),
             Self::LeavesMissing(_) => (code::LEAVES_MISSING, GrpcCode::Unavailable),
-            // SPIRE's command line shows the text, and its clients look at the code.
+            // SPIRE's CLI prints the message, and its clients check the code.
             Self::RefreshBundle(RefreshError::NoEndpoint(_)) => {
                 (code::NOT_FOUND, GrpcCode::NotFound)
             }
@@ -296,7 +283,7 @@ impl ApiError {
         }
     }
 
-    /// The status that SPIRE's agents expect.
+    /// Returns the denial reason that SPIRE's agents expect.
     fn reason(&self) -> Option<Reason> {
         let denial = match self {
             Self::Denied(AccessDenied::Agent { source, .. }) => *source,
@@ -322,10 +309,10 @@ impl ApiError {
         })
     }
 
-    /// The text of the status: code, what, why.
+    /// Formats the status message: code, description and causes.
     fn message(&self) -> String {
         let (code, _) = self.error_and_grpc_codes();
-        // Causes of our own making are for the caller's eyes too.
+        // These causes are our own errors, so the caller may see them.
         append_causes(format!("{code}: {self}"), self)
     }
 
@@ -342,7 +329,7 @@ impl ApiError {
 
     fn log(&self) {
         let (code, grpc) = self.error_and_grpc_codes();
-        // Only what has a name is in a span: an error that somebody may look for here.
+        // Only errors with a request ID are in a span, and an operator may search the log for those.
         let is_named = !tracing::Span::current().is_none();
         let is_told = match grpc {
             GrpcCode::ResourceExhausted => false,
@@ -362,7 +349,7 @@ impl ApiError {
         }
     }
 
-    /// What programs need to go on.
+    /// Returns the machine-readable details that a client needs to continue.
     fn metadata(&self) -> BTreeMap<String, String> {
         let Self::ApprovalNeeded { request, until, .. } = self else {
             return BTreeMap::new();
@@ -435,7 +422,7 @@ impl From<SvidRequestError> for ApiError {
     }
 }
 
-/// An agent's permit always names the agent.
+/// Returns the internal error for an agent's permit that names no agent.
 #[must_use]
 pub fn missing_agent_error() -> ApiError {
     ApiError::Internal(SvidRequestError::NoAgent.to_string())
@@ -460,7 +447,7 @@ fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
         }
         AccessDenied::Forbidden { .. } => (code::DENIED, GrpcCode::PermissionDenied),
         AccessDenied::ExpiredSvid { .. } => (code::AGENT_EXPIRED, GrpcCode::PermissionDenied),
-        // An agent that missed a revocation comes back by its last key when it hears this.
+        // On this code, an agent that missed a revocation resumes with its last key.
         AccessDenied::UntrustedSvid { action, .. }
             if action.roles().contains(&crate::policy::CallerRole::Agent) =>
         {
@@ -577,6 +564,7 @@ fn propose_codes(error: &ProposeError) -> (Code, GrpcCode) {
         ProposeError::NoLeader => (code::NO_LEADER, GrpcCode::Unavailable),
         ProposeError::Overloaded => (code::OVERLOADED, GrpcCode::ResourceExhausted),
         ProposeError::ClockSkew(_) => (code::CLOCK_SKEW, GrpcCode::Unavailable),
+        ProposeError::Format(_) => refusal_codes(Refusal::Format),
         ProposeError::TooLarge => (code::TOO_LARGE, GrpcCode::ResourceExhausted),
         ProposeError::Stopped => (code::SHUTTING_DOWN, GrpcCode::Unavailable),
     }

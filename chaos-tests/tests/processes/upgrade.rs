@@ -9,6 +9,8 @@
     reason = "tests"
 )]
 
+mod every_command;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;

@@ -1,9 +1,7 @@
-//! Putting a member together.
+//! Member startup: opens the stores, constructs the components and spawns their tasks.
 //!
-//! Responsible for: opening the stores, making the parts, and starting what runs.
-//! Always holds: everything of ours that runs is in the process's tasks; openraft's own
-//! tasks end with [`Consensus::shutdown`] or the last handle. Not here: what the parts
-//! do.
+//! Our tasks all belong to the process's task set. openraft's own tasks stop on [`Consensus::shutdown`] or when the
+//! last handle is dropped.
 
 use std::sync::Arc;
 
@@ -34,7 +32,7 @@ use crate::network::PeerLinks;
 use crate::open::{OpenError, open_stores};
 use crate::peers::{CALL_TIMEOUT, PeerClients};
 use crate::presence::MemberReachability;
-use crate::propose::{PendingCommand, ProposalBatcher, Proposer};
+use crate::propose::{FormatGate, PendingCommand, ProposalBatcher, Proposer};
 use crate::read_index::ReadIndex;
 use crate::replicated_state::ReplicatedState;
 use crate::seeded_runtime::SeededRuntime;
@@ -49,8 +47,8 @@ use crate::type_config::{NodeId, Raft};
 use crate::waiters::CommandWaiters;
 
 impl<S: ReplicatedState> Consensus<S> {
-    /// Opens the stores and takes part. A member that is new stays silent until it
-    /// bootstraps a cluster or is added to one.
+    /// Opens the stores and starts the member. A new member stays idle until it bootstraps a cluster or is added to
+    /// one.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -89,7 +87,7 @@ impl<S: ReplicatedState> Consensus<S> {
             StateMachine::open(checkpoints, leaves, waiters.clone(), marks.clone()).await?;
         let (log, writer) = (stores.log, stores.writer);
         match_checkpoint(&log, &machine)?;
-        // The failure is noted in the log's view and in every answer.
+        // A failure is recorded in the log's view and returned to every waiter.
         tasks.spawn("raft log writer", async move { drop(writer.run().await) });
         let peers = peers(host, config, &auth, &log);
         let detector =
@@ -124,6 +122,7 @@ impl<S: ReplicatedState> Consensus<S> {
             config: config.clone(),
             reads: ReadIndex::new(raft.clone()),
             raft,
+            format_gate: FormatGate::new(machine.clone()),
             machine,
             log,
             agent_presence: AgentPresenceCollector::new(peers.clone(), status.clone()),
@@ -242,7 +241,7 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 }
 
-/// Why consensus did not begin: a store that failed says more than the library.
+/// Picks the most specific startup error: a store fault is more informative than openraft's error.
 fn open_error<S: ReplicatedState>(
     log: &LogStore,
     machine: &StateMachine<S>,
@@ -255,21 +254,23 @@ fn open_error<S: ReplicatedState>(
     }
 }
 
-/// A member that is the only voter need not wait whether another leads.
+/// Starts an election immediately if this member is the only voter.
 async fn lead_if_alone(raft: &Raft, own: NodeId) {
     let is_alone = raft.with_raft_state(move |state| {
         let membership = state.membership_state.effective();
         membership.voter_ids().eq([own])
     });
-    // Either fails only when consensus has ended, which its status tells.
+    // Either call fails only if consensus has stopped, which the status reports.
     if matches!(is_alone.await, Ok(true)) {
         let _ = raft.trigger().elect().await;
     }
 }
 
-/// Purge never passes the last durable checkpoint; so if the log starts behind it, the checkpoint
-/// is gone. The library would say that entries are missing, which sends an operator to the wrong file.
-/// If the log has not caught up with a checkpoint that came as a snapshot, it does now.
+/// Reconciles the log with the checkpoint.
+///
+/// Purging never passes the last durable checkpoint, so a log that starts after it means that the checkpoint was lost.
+/// openraft would report missing entries, which points the operator to the wrong file. A log that is behind an
+/// installed snapshot is advanced to it.
 fn match_checkpoint<S: ReplicatedState>(
     log: &LogStore,
     machine: &StateMachine<S>,
@@ -294,17 +295,17 @@ async fn until(stop: CancellationToken, work: impl Future<Output = ()>) {
     }
 }
 
-/// Has a snapshot made when much was written since the last one, in however few entries.
+/// Triggers a snapshot when the log has grown large in bytes, regardless of the number of entries.
 async fn save_when_outgrown<S: ReplicatedState>(raft: Raft, machine: StateMachine<S>) {
     loop {
         machine.wait_until_snapshot_due().await;
-        // A library that has stopped says so elsewhere.
+        // A stopped openraft is reported elsewhere.
         let _ = raft.trigger().snapshot().await;
     }
 }
 
-/// Ends consensus at once when the state is wrong, whoever else still runs: a wrong state answers no
-/// read, and is written to no checkpoint.
+/// Stops consensus as soon as the state diverges, independently of other tasks, so that the wrong state is never read
+/// or checkpointed.
 async fn halt_when_diverged(raft: Raft, digests: StateDigests) {
     let mut fault = digests.watch_divergence();
     if fault.wait_for(Option::is_some).await.is_ok() {
@@ -340,8 +341,7 @@ fn peers(
     )
 }
 
-/// Says Hello to every member once, so that a disk that was rolled back is found out
-/// before it is asked to vote.
+/// Sends Hello to every member once, so that a rolled-back disk is detected before this member is asked to vote.
 async fn greet_all(peers: PeerClients, status: StatusWatch) {
     let own = peers.sessions().own_instance().node_id;
     let mut changes = status.subscribe();

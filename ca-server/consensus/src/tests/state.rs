@@ -9,6 +9,11 @@ use prost::Message;
 
 use crate::replicated_state::{AppliedCommand, ReplicatedState};
 
+/// The name that raises the format from 1 to 2.
+pub const RAISES_FORMAT: &str = "raise the format";
+/// A name that format 1 does not allow.
+pub const NEEDS_FORMAT_2: &str = "new feature";
+
 /// Names in the order of their commands.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Names {
@@ -50,6 +55,15 @@ impl ReplicatedState for Names {
 
     fn is_known_command(command: &pb::Command) -> bool {
         command.version <= 1
+    }
+
+    fn min_format(_: &pb::Actor, body: &pb::command::Body) -> u32 {
+        if *body == add(NEEDS_FORMAT_2) { 2 } else { 1 }
+    }
+
+    fn format_version(&self) -> u32 {
+        let is_raised = self.names.iter().any(|name| name == RAISES_FORMAT);
+        if is_raised { 2 } else { 1 }
     }
 
     fn apply(&mut self, index: u64, command: &pb::Command) -> AppliedCommand {

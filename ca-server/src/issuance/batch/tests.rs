@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use futures_util::future::join_all;
 use mintmark_identity::validity::Validity;
+use mintmark_proto::mintmark::raft::v1::intent::{PodSubject, Subject};
 use tokio::time::sleep;
 
 use super::*;
@@ -11,7 +12,6 @@ use crate::api::fixture::TestServer;
 use crate::code;
 use crate::issuance::IssueError;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 const MS: Duration = Duration::from_millis(1);
 const WAN: Duration = Duration::from_millis(300);
@@ -201,4 +201,29 @@ async fn a_fresh_intent_that_the_leader_sheds_is_a_clock_fault_that_makes_agents
     let error = ApiError::from(IssueError::from(outcomes.remove(0).err().unwrap()));
     let expected = (code::CLOCK_SKEW, tonic::Code::Unavailable);
     assert_eq!(error.error_and_grpc_codes(), expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_intent_of_a_newer_format_is_refused_without_its_neighbours() {
+    let bed = Bed::new(MS).await;
+    let for_pod = Intent {
+        subject: Some(Subject::Pod(PodSubject::default())),
+        ..Intent::default()
+    };
+    let intents = [Intent::default(), for_pod, Intent::default()];
+    let outcomes = bed
+        .batcher
+        .commit(None, intents.map(Asked).into(), None)
+        .await;
+    let is_premature = |error: &CommitError| {
+        matches!(
+            error,
+            CommitError::Refused {
+                kind: Refusal::Format,
+                ..
+            }
+        )
+    };
+    assert!(matches!(&outcomes[..], [Ok(_), Err(error), Ok(_)] if is_premature(error)));
+    assert_eq!(bed.commands(), [2]);
 }

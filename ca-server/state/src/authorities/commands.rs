@@ -1,15 +1,19 @@
 //! Descriptions of the commands that move an authority through its life cycle.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Leaf};
+use mintmark_proto::mintmark::approval::v1 as approval;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    ActivateAuthority, CommandResult, PrepareAuthority, ProveAuthority, PublishAuthority,
+    ActivateAuthority, Actor, CommandResult, PrepareAuthority, ProveAuthority, PublishAuthority,
     RetireAuthority, RevokeAuthority, TaintAuthority,
 };
 
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::text;
+use crate::changes::{Fields, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
 use crate::refusals::{CommandRefusal, Decision};
@@ -55,8 +59,10 @@ impl ReviewedCommand for PrepareAuthority {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let kind = self.authority.as_ref().map_or(0, |one| one.kind);
+        let derived = approval::PrepareAuthority { kind };
+        state.carried_out_changes(actor, Allowed::PrepareAuthority(derived))
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -186,13 +192,18 @@ impl ReviewedCommand for TaintAuthority {
         authority_status(state, &self.authority_id)
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let fields = Fields::default().number("spread_seconds", self.spread_seconds);
+        vec![created("authority.taint", &self.authority_id, fields)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
+        let spread = match self.spread_seconds {
+            0 => String::new(),
+            seconds => format!(" within {}", text::duration(seconds)),
+        };
         Some(vec![format!(
-            "taint authority {}: it signs nothing more, and agents replace what it signed",
+            "taint authority {}: it signs nothing more, and agents replace what it signed{spread}",
             self.authority_id
         )])
     }
@@ -235,8 +246,12 @@ impl ReviewedCommand for RevokeAuthority {
         authority_status(state, &self.authority_id)
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        vec![created(
+            "authority.revoke",
+            &self.authority_id,
+            Fields::default(),
+        )]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

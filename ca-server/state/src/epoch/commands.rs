@@ -1,9 +1,11 @@
 //! Descriptions of the commands that back up and restore a cluster.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::approval::v1 as approval;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, NoteBackup,
+    Actor, AdoptAgent, BeginEpoch, CommandResult, HoldIssuing, NoteBackup,
 };
 
 use crate::State;
@@ -54,8 +56,12 @@ impl ReviewedCommand for BeginEpoch {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let derived = approval::ConfirmRestore {
+            epoch: self.epoch,
+            ..Default::default()
+        };
+        state.carried_out_changes(actor, Allowed::ConfirmRestore(derived))
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -145,8 +151,9 @@ impl ReviewedCommand for NoteBackup {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let recipients = self.recipients.clone();
+        state.allowed_changes(&Allowed::Backup(approval::CreateBackup { recipients }))
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -2,13 +2,15 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, AppendAuthorities, CommandResult};
 
 use crate::State;
 use crate::after_restore::AfterRestore;
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::created;
+use crate::changes::objects::foreign_authority_fields;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{FORMAT_WITHDRAWALS, authorities_format};
 use crate::refusals::Decision;
@@ -51,8 +53,11 @@ impl ReviewedCommand for AppendAuthorities {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let authorities = self.authorities.iter();
+        authorities
+            .map(|one| created("authority.append", &one.id, foreign_authority_fields(one)))
+            .collect()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

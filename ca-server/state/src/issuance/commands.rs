@@ -2,9 +2,11 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::approval::v1 as approval;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::intent::Subject;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch};
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Intent, IssueBatch};
 
 use crate::State;
 use crate::after_restore::AfterRestore;
@@ -58,8 +60,20 @@ impl ReviewedCommand for IssueBatch {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let mints = self
+            .intents
+            .iter()
+            .filter(|one| matches!(one.subject, Some(Subject::AdminMint(_))));
+        let changes = mints.flat_map(|intent| {
+            let mint =
+                state.carried_out_changes(actor, Allowed::Mint(approval::MintSvid::default()));
+            mint.into_iter().map(|change| Change {
+                subject: intent.spiffe_id.clone(),
+                ..change
+            })
+        });
+        changes.collect()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

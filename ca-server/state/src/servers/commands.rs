@@ -1,15 +1,16 @@
 //! Descriptions of the commands that admit and remove servers.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    AdmitServer, CommandResult, ForgetServer, RecordSvidPrefix, RemoveServer,
+    Actor, AdmitServer, CommandResult, ForgetServer, RecordSvidPrefix, RemoveServer,
 };
 
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::{Fields, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_WITHDRAWALS, server_format,
@@ -91,8 +92,13 @@ impl ReviewedCommand for RemoveServer {
         Ok(server.incarnation.clone())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let fields = Fields::default().flag("compromised", self.compromised);
+        vec![created(
+            "server.remove",
+            format!("server/{}", self.node_id),
+            fields,
+        )]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

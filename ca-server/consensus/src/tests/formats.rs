@@ -1,0 +1,52 @@
+//! Commands that the cluster's format does not allow yet.
+
+use mintmark_proto::mintmark::raft::v1 as pb;
+
+use super::harness::{Cluster, admin};
+use super::state::{NEEDS_FORMAT_2, RAISES_FORMAT, add};
+use crate::{FormatTooOld, ProposeError};
+
+const REFUSAL: FormatTooOld = FormatTooOld {
+    current: 1,
+    needed: 2,
+};
+
+#[tokio::test(start_paused = true)]
+async fn no_member_lets_a_premature_command_reach_the_log() {
+    let cluster = Cluster::of(3).await;
+    cluster.settled().await;
+    let last_index = cluster.leader().consensus.last_log_index();
+    for via in 1..=3 {
+        let refused = cluster.propose(via, NEEDS_FORMAT_2).await;
+        assert_eq!(refused.map(drop), Err(ProposeError::Format(REFUSAL)));
+    }
+    assert_eq!(cluster.leader().consensus.last_log_index(), last_index);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_refuses_a_premature_command_that_an_older_follower_forwards() {
+    let cluster = Cluster::of(3).await;
+    let follower = &cluster.nodes[&cluster.follower().await].consensus;
+    let last_index = cluster.leader().consensus.last_log_index();
+    let proposer = follower.unchecked_proposer();
+    let proposed = Box::pin(proposer.propose(add(NEEDS_FORMAT_2), admin(), None)).await;
+    let result = proposed.unwrap().result;
+    assert_eq!(result.refusal(), pb::Refusal::Format);
+    assert_eq!(result.detail, REFUSAL.to_string());
+    assert_eq!(cluster.leader().consensus.last_log_index(), last_index);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_has_missed_the_new_format_catches_up_instead_of_refusing() {
+    let cluster = Cluster::of(3).await;
+    let (leader, follower) = (cluster.settled().await, cluster.follower().await);
+    cluster.cut(follower);
+    cluster.propose(leader, RAISES_FORMAT).await.unwrap();
+    let names = cluster.nodes[&follower]
+        .consensus
+        .read(|state| state.names.len());
+    assert_eq!(names, 0);
+    cluster.heal();
+    cluster.propose(follower, NEEDS_FORMAT_2).await.unwrap();
+    cluster.all_have(&[RAISES_FORMAT, NEEDS_FORMAT_2]).await;
+}
