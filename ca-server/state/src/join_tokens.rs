@@ -24,6 +24,7 @@ use super::State;
 use super::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::format::{FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
+use super::privilege::Assigner;
 use super::refusals::{CommandRefusal, Decision};
 use super::servers::role_reason;
 
@@ -156,7 +157,11 @@ impl State {
             ));
         }
         if context.actor.kind() == ActorKind::Operator {
-            self.check_node_alias(&context.roles, &token.alias_spiffe_id)?;
+            let creator = Assigner {
+                spiffe_id: &context.actor.spiffe_id,
+                roles: &context.roles,
+            };
+            self.check_node_alias(creator, &token.alias_spiffe_id)?;
             token.created_by.clone_from(&context.actor.spiffe_id);
             if !context
                 .roles
@@ -306,7 +311,11 @@ impl State {
         }
         if consumed_by.is_empty() && !token.created_by.is_empty() {
             let behind = self.roles_of_token_creator(&token.created_by, now);
-            self.check_node_alias(&behind, &token.alias_spiffe_id)
+            let creator = Assigner {
+                spiffe_id: &token.created_by,
+                roles: &behind,
+            };
+            self.check_node_alias(creator, &token.alias_spiffe_id)
                 .map_err(|_| CommandRefusal::token_unknown())?;
         }
         Ok(token)

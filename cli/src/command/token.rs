@@ -1,5 +1,7 @@
 //! `mintmark token`: tokens that let nodes and servers join.
 
+mod outstanding;
+
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +15,7 @@ use mintmark_proto::spire::types::JoinToken;
 use serde::Serialize;
 use tonic::transport::Channel;
 
+pub use self::outstanding::token_id;
 use super::dev::existing_cluster::ExistingDevCluster;
 use super::dev::layout::AGENT_NAME;
 use super::entry::document::spiffe_id_to_wire;
@@ -55,13 +58,31 @@ Examples:
         #[arg(long)]
         non_voter: bool,
     },
+    /// List the join tokens of agents and servers that have not expired. The tokens themselves are never shown.
+    #[command(after_help = "Examples:\n  mintmark token list\n  mintmark token list -o json")]
+    List,
+    /// Revoke join tokens that have not been used yet.
+    #[command(
+        visible_alias = "delete",
+        after_help = "\
+Examples:
+  mintmark token revoke 5f0c41d2
+  mintmark token revoke \"$TOKEN\""
+    )]
+    Revoke {
+        /// ID from `mintmark token list`, its last digits, or the token itself.
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
+    },
 }
 
 #[derive(Serialize)]
 struct TokenDocument {
+    /// Identifies the token in `token list`, `token revoke` and the audit log.
+    id: String,
     token: String,
     expires_at: i64,
-    /// What a script runs on the other machine to join. People get a line that asks for the token.
+    /// The join command for scripts. Terminal output uses one that prompts for the token.
     #[serde(skip_serializing_if = "Option::is_none")]
     command: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,12 +116,12 @@ impl AgentJoinConfig {
         }
     }
 
-    /// A token goes where the person asked for it: a script that keeps it must not find it in its log too.
+    /// Returns true unless printing would leak the token into a script's log.
     fn may_be_said(&self) -> bool {
         self.join_token.is_none() || std::io::stdout().is_terminal()
     }
 
-    /// Says them to the person who makes the token; programs read them from its fields.
+    /// Prints the configuration as a note. Programs read the same values from the structured output.
     fn say(&self) {
         if let Ok(lines) = toml::to_string(self) {
             print_note(&format!("\nFor the agent's configuration:\n\n{lines}"));
@@ -108,14 +129,14 @@ impl AgentJoinConfig {
     }
 }
 
-/// What joins beside a token; `None` where the caller may not see the cluster's status.
+/// Fetches the connection details that accompany a token, or `None` if the caller may not read the cluster's status.
 async fn invitation(channel: Channel) -> Option<Invitation> {
     let mut client = ClusterClient::new(channel);
     let asked = client.get_status(cluster::GetStatusRequest {});
     Some(Invitation::from_status(&asked.await.ok()?.into_inner()))
 }
 
-/// Says where a token is.
+/// Reports the file that a token was written to.
 fn written(path: &Path, expires_at: i64, context: &Context) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Written {
@@ -130,7 +151,7 @@ fn written(path: &Path, expires_at: i64, context: &Context) -> Result<(), Failur
         .print_item(&Written { file, expires_at }, &fields)
 }
 
-/// Writes or prints an agent's token, and says what else its configuration needs.
+/// Writes or prints an agent's token, and prints the rest of its join configuration.
 fn hand_out(
     made: JoinToken,
     write: Option<PathBuf>,
@@ -143,7 +164,7 @@ fn hand_out(
         context.write(&path, &made.value, 0o600)?;
         written(&path, made.expires_at, context)?;
         let path = std::path::absolute(&path).unwrap_or(path);
-        // `mintmark dev` starts its agent again by itself.
+        // `mintmark dev` restarts its agent automatically.
         lines = lines.filter(|_| !is_of_dev_agent(&path, context));
         if let Some(lines) = &mut lines {
             lines.join_token_file = Some(path);
@@ -151,6 +172,7 @@ fn hand_out(
     } else {
         let document = TokenDocument {
             non_voter: false,
+            id: token_id(&made.value),
             token: made.value,
             expires_at: made.expires_at,
             command: join.as_ref().map(|join| join.command.clone()),
@@ -174,7 +196,7 @@ fn hand_out(
     Ok(())
 }
 
-/// Whether the agent of a development cluster looks for its next token there.
+/// Returns true if `path` is the token file of a development cluster's agent.
 fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
     let directory = context.args.directory.as_ref();
     let site = directory.and_then(|directory| ExistingDevCluster::find(directory, &context.host));
@@ -197,6 +219,8 @@ fn non_voters_unsupported() -> Failure {
 pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     match command {
+        TokenCommand::List => outstanding::list(channel, context).await,
+        TokenCommand::Revoke { ids } => outstanding::revoke(channel, &ids, context).await,
         TokenCommand::Generate {
             spiffe_id: alias,
             ttl,
@@ -232,6 +256,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             let join = join.map(|to| to.for_server(&made.token));
             let document = TokenDocument {
                 command: join.as_ref().map(|join| join.command.clone()),
+                id: token_id(&made.token),
                 token: made.token,
                 expires_at: expires.unix_secs(),
                 pin: Some(hex::encode(&made.pin)),

@@ -19,7 +19,7 @@ pub struct ConfirmRestoreRequest {
     #[prost(message, repeated, tag = "1")]
     pub denials: ::prost::alloc::vec::Vec<LostDenial>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LostDenial {
     /// such as agent.ban
     #[prost(string, tag = "1")]
@@ -38,6 +38,18 @@ pub struct LostDenial {
     /// when it happened: some denials end by themselves
     #[prost(int64, tag = "181")]
     pub at_ms: i64,
+    /// the entry after a change, as far as every format records it
+    #[prost(message, optional, tag = "200")]
+    pub entry: ::core::option::Option<super::super::audit::v1::EntryChange>,
+    /// the whole change, from a log of format 7
+    #[prost(message, optional, tag = "201")]
+    pub change: ::core::option::Option<super::super::audit::v1::Change>,
+    /// of a banned agent, from a log of format 7
+    #[prost(string, tag = "202")]
+    pub certificate_selector: ::prost::alloc::string::String,
+    /// in responses
+    #[prost(enumeration = "Remedy", tag = "203")]
+    pub remedy: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRestoreResponse {
@@ -112,6 +124,48 @@ pub struct CreateServerTokenResponse {
     #[prost(bool, tag = "4")]
     pub non_voter: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListJoinTokensRequest {
+    /// 0: the maximum
+    #[prost(int32, tag = "1")]
+    pub page_size: i32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListJoinTokensResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub tokens: ::prost::alloc::vec::Vec<JoinTokenInfo>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JoinTokenInfo {
+    #[prost(bytes = "vec", tag = "1")]
+    pub token_sha256: ::prost::alloc::vec::Vec<u8>,
+    #[prost(bool, tag = "2")]
+    pub for_server: bool,
+    #[prost(bool, tag = "3")]
+    pub non_voter: bool,
+    #[prost(string, tag = "4")]
+    pub node_alias: ::prost::alloc::string::String,
+    /// the operator, if one created it
+    #[prost(string, tag = "5")]
+    pub created_by: ::prost::alloc::string::String,
+    #[prost(int64, tag = "6")]
+    pub created_at_ms: i64,
+    #[prost(int64, tag = "7")]
+    pub expires_at_ms: i64,
+    #[prost(bool, tag = "8")]
+    pub used: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeJoinTokenRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    pub token_sha256: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeJoinTokenResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveServerRequest {
     #[prost(uint64, tag = "1")]
@@ -325,6 +379,12 @@ pub struct Health {
     pub stale: bool,
     #[prost(message, optional, tag = "203")]
     pub audit_growth: ::core::option::Option<AuditGrowth>,
+    /// unreadable on this server until they are fetched from another
+    #[prost(uint64, tag = "204")]
+    pub missing_audit_events: u64,
+    /// destroyed on every server; only their hashes remain
+    #[prost(uint64, tag = "205")]
+    pub lost_audit_events: u64,
 }
 /// Replication from the leader to one member, as the leader measures it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -768,6 +828,57 @@ pub mod explain_entries_response {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainAccessRequest {
+    #[prost(oneof = "explain_access_request::Target", tags = "1, 2")]
+    pub target: ::core::option::Option<explain_access_request::Target>,
+}
+/// Nested message and enum types in `ExplainAccessRequest`.
+pub mod explain_access_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Target {
+        #[prost(string, tag = "1")]
+        SpiffeId(::prost::alloc::string::String),
+        #[prost(string, tag = "2")]
+        Secret(::prost::alloc::string::String),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainAccessResponse {
+    /// shortest first
+    #[prost(message, repeated, tag = "1")]
+    pub paths: ::prost::alloc::vec::Vec<AccessPath>,
+    /// some paths lead through objects that the caller may not see
+    #[prost(bool, tag = "2")]
+    pub incomplete: bool,
+    /// there are more paths than one response holds
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
+    /// that the holder of the identity reaches, such as "role admin"
+    #[prost(string, repeated, tag = "4")]
+    pub privileges: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// One way to the target. The first step names who can take it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessPath {
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<AccessStep>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessStep {
+    /// such as agent, join-token or entry
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// of that object
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// that is held after this step
+    #[prost(string, tag = "3")]
+    pub spiffe_id: ::prost::alloc::string::String,
+    /// that this step requires
+    #[prost(message, repeated, tag = "4")]
+    pub selectors: ::prost::alloc::vec::Vec<super::super::state::v1::Selector>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindEntriesRequest {
     /// words, in upper or lower case; empty: all entries
     #[prost(string, tag = "1")]
@@ -812,6 +923,39 @@ pub struct Expiring {
     pub spiffe_id: ::prost::alloc::string::String,
     #[prost(int64, tag = "4")]
     pub ends_at_ms: i64,
+}
+/// What a restore did about a denial that it could not replay exactly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Remedy {
+    /// nothing
+    Unspecified = 0,
+    /// the object allows only what it allowed both before and after the change
+    Narrowed = 1,
+    /// the object was removed or turned off
+    Withdrawn = 2,
+}
+impl Remedy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REMEDY_UNSPECIFIED",
+            Self::Narrowed => "REMEDY_NARROWED",
+            Self::Withdrawn => "REMEDY_WITHDRAWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REMEDY_UNSPECIFIED" => Some(Self::Unspecified),
+            "REMEDY_NARROWED" => Some(Self::Narrowed),
+            "REMEDY_WITHDRAWN" => Some(Self::Withdrawn),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 #[cfg(feature = "services")]
@@ -938,6 +1082,60 @@ pub mod cluster_client {
             req.extensions_mut()
                 .insert(
                     GrpcMethod::new("mintmark.cluster.v1.Cluster", "CreateServerToken"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Join tokens of agents and servers that have not expired, ordered by hash. Never returns a token itself.
+        pub async fn list_join_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListJoinTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListJoinTokensResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/ListJoinTokens",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "ListJoinTokens"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Invalidates an unused join token. Needs format 7.
+        pub async fn revoke_join_token(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeJoinTokenRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeJoinTokenResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/RevokeJoinToken",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "RevokeJoinToken"),
                 );
             self.inner.unary(req, path, codec).await
         }
@@ -1176,6 +1374,31 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Who can obtain an identity or a secret, and by which path.
+        pub async fn explain_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/ExplainAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "ExplainAccess"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Which machines agents run on, and when a server last saw them.
         pub async fn locate_agents(
             &mut self,
@@ -1383,6 +1606,33 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// What ConfirmRestore would answer on a server's admin socket. Changes nothing.
+        pub async fn preview_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/PreviewRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "PreviewRestore"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1407,6 +1657,22 @@ pub mod cluster_server {
             request: tonic::Request<super::CreateServerTokenRequest>,
         ) -> impl Future<Output = std::result::Result<
             tonic::Response<super::CreateServerTokenResponse>,
+            tonic::Status,
+        >> + Send;
+        /// Join tokens of agents and servers that have not expired, ordered by hash. Never returns a token itself.
+        fn list_join_tokens(
+            &self,
+            request: tonic::Request<super::ListJoinTokensRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::ListJoinTokensResponse>,
+            tonic::Status,
+        >> + Send;
+        /// Invalidates an unused join token. Needs format 7.
+        fn revoke_join_token(
+            &self,
+            request: tonic::Request<super::RevokeJoinTokenRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::RevokeJoinTokenResponse>,
             tonic::Status,
         >> + Send;
         /// Takes a server out for good, whether it runs or is lost.
@@ -1477,6 +1743,14 @@ pub mod cluster_server {
             tonic::Response<super::ExplainEntriesResponse>,
             tonic::Status,
         >> + Send;
+        /// Who can obtain an identity or a secret, and by which path.
+        fn explain_access(
+            &self,
+            request: tonic::Request<super::ExplainAccessRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::ExplainAccessResponse>,
+            tonic::Status,
+        >> + Send;
         /// Which machines agents run on, and when a server last saw them.
         fn locate_agents(
             &self,
@@ -1542,6 +1816,14 @@ pub mod cluster_server {
         >> + Send;
         /// Goes on from the present state, although agents remember a later one.
         fn confirm_restore(
+            &self,
+            request: tonic::Request<super::ConfirmRestoreRequest>,
+        ) -> impl Future<Output = std::result::Result<
+            tonic::Response<super::ConfirmRestoreResponse>,
+            tonic::Status,
+        >> + Send;
+        /// What ConfirmRestore would answer on a server's admin socket. Changes nothing.
+        fn preview_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,
         ) -> impl Future<Output = std::result::Result<
@@ -1631,6 +1913,12 @@ pub mod cluster_server {
                 "/mintmark.cluster.v1.Cluster/CreateServerToken" => {
                     crate::unary::serve!(self, req, <T as Cluster>::create_server_token)
                 }
+                "/mintmark.cluster.v1.Cluster/ListJoinTokens" => {
+                    crate::unary::serve!(self, req, <T as Cluster>::list_join_tokens)
+                }
+                "/mintmark.cluster.v1.Cluster/RevokeJoinToken" => {
+                    crate::unary::serve!(self, req, <T as Cluster>::revoke_join_token)
+                }
                 "/mintmark.cluster.v1.Cluster/RemoveServer" => {
                     crate::unary::serve!(self, req, <T as Cluster>::remove_server)
                 }
@@ -1657,6 +1945,9 @@ pub mod cluster_server {
                 }
                 "/mintmark.cluster.v1.Cluster/ExplainEntries" => {
                     crate::unary::serve!(self, req, <T as Cluster>::explain_entries)
+                }
+                "/mintmark.cluster.v1.Cluster/ExplainAccess" => {
+                    crate::unary::serve!(self, req, <T as Cluster>::explain_access)
                 }
                 "/mintmark.cluster.v1.Cluster/LocateAgents" => {
                     crate::unary::serve!(self, req, <T as Cluster>::locate_agents)
@@ -1724,6 +2015,9 @@ pub mod cluster_server {
                 }
                 "/mintmark.cluster.v1.Cluster/ConfirmRestore" => {
                     crate::unary::serve!(self, req, <T as Cluster>::confirm_restore)
+                }
+                "/mintmark.cluster.v1.Cluster/PreviewRestore" => {
+                    crate::unary::serve!(self, req, <T as Cluster>::preview_restore)
                 }
                 _ => {
                     Box::pin(async move {

@@ -2,8 +2,11 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateJoinToken, RevokeJoinToken};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::approval::v1 as approval;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, CreateJoinToken, RevokeJoinToken};
 
 use super::join_token_leaf_subject;
 use crate::State;
@@ -42,8 +45,8 @@ impl ReplicatedCommand for CreateJoinToken {
 impl ReviewedCommand for CreateJoinToken {
     fn is_critical(&self, state: &State) -> bool {
         let token = self.token.clone().unwrap_or_default();
-        state.gives_power_by(self.alias_entry.iter())
-            || state.token_gives_power(&token.alias_spiffe_id, &token.token_sha256)
+        state.entries_give_privileges(self.alias_entry.iter())
+            || state.token_gives_privileges(&token.alias_spiffe_id, &token.token_sha256)
     }
 
     fn is_governed_by_policy(&self, _: &State) -> bool {
@@ -58,8 +61,25 @@ impl ReviewedCommand for CreateJoinToken {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let token = self.token.clone().unwrap_or_default();
+        let life_ms = token.expires_at_ms.saturating_sub(token.created_at_ms);
+        let ttl_seconds = u64::try_from(life_ms / 1_000).unwrap_or_default();
+        let derived = match SpiffeId::parse(&token.alias_spiffe_id) {
+            Ok(alias) if alias.is_server() => Allowed::AdmitServer(approval::AdmitServer {
+                ttl_seconds,
+                non_voter: token.non_voter,
+            }),
+            _ => Allowed::JoinNode(approval::JoinNode {
+                alias_spiffe_id: token.alias_spiffe_id,
+                ttl_seconds,
+                token_sha256: token.token_sha256,
+            }),
+        };
+        let mut changes = state.carried_out_changes(actor, derived);
+        let alias = self.alias_entry.iter();
+        changes.extend(alias.map(|entry| state.entry_change(actor, "entry.create", entry)));
+        changes
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

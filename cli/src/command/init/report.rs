@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 use super::{InitArgs, machine_name};
 use crate::checklist::{self, BACKUP_INSTRUCTIONS, Finding, Severity};
 use crate::command::entry::document::spiffe_id_to_wire;
+use crate::command::token::token_id;
 use crate::connect::{send_request, socket_channel};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -54,6 +55,8 @@ struct NamedAgent {
 struct RemoteCommand {
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_id: Option<String>,
+    /// For `mintmark token revoke`.
+    token_id: String,
     /// The command with the token inline, for scripts.
     command: String,
     expires_at: i64,
@@ -125,6 +128,7 @@ impl InitReport<'_> {
         let join = to.for_server(&made.token);
         Ok(RemoteCommand {
             spiffe_id: None,
+            token_id: token_id(&made.token),
             to_paste: join.text_to_paste(),
             command: join.command,
             expires_at: Timestamp::from_unix_millis(made.expires_at_ms).unix_secs(),
@@ -147,6 +151,7 @@ impl InitReport<'_> {
         let join = to.for_agent(&made.value);
         Ok(RemoteCommand {
             spiffe_id: Some(id),
+            token_id: token_id(&made.value),
             to_paste: join.text_to_paste(),
             command: join.command,
             expires_at: made.expires_at,
@@ -198,6 +203,10 @@ impl InitReport<'_> {
             expires(agents)
         );
         part(&title, commands(agents));
+        let title = "If you do not need a token, or this output reaches a log, revoke it. A server token gives access to \
+                     all keys:";
+        let revoke = |line: &RemoteCommand| format!("  mintmark token revoke {}", line.token_id);
+        part(title, servers.iter().chain(agents).map(revoke).collect());
         let named = document.named_agents.iter();
         let named = named.map(|one| format!("  {} is {}", one.spiffe_id, one.agent));
         let title = format!(

@@ -1,0 +1,192 @@
+//! `mintmark token list` and `mintmark token revoke`.
+//!
+//! A token's ID is its SHA-256, as in the audit log. A token that is given on the command line is hashed here, so it is
+//! neither sent to the server nor repeated in a message.
+
+use ca_server::state::join_token_leaf_subject;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::cluster::v1 as wire;
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use serde::Serialize;
+use sha2::{Digest as _, Sha256};
+use tonic::transport::Channel;
+
+use crate::approvals::send_with_approval;
+use crate::connect::send_request;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{TableRow, print_error};
+use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
+
+const ID_PREFIX: &str = "sha256:";
+
+/// Returns the ID of a token.
+pub fn token_id(token: &str) -> String {
+    join_token_leaf_subject(&Sha256::digest(token))
+}
+
+#[derive(Serialize)]
+struct TokenRow {
+    id: String,
+    /// `agent`, `server` or `non-voter`.
+    kind: &'static str,
+    /// `unused`, `used` or `revoked`.
+    state: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    spiffe_id: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    created_by: String,
+    created_at: i64,
+    expires_at: i64,
+}
+
+impl From<&wire::JoinTokenInfo> for TokenRow {
+    fn from(token: &wire::JoinTokenInfo) -> Self {
+        let seconds = |millis| Timestamp::from_unix_millis(millis).unix_secs();
+        Self {
+            id: join_token_leaf_subject(&token.token_sha256),
+            kind: match (token.for_server, token.non_voter) {
+                (false, _) => "agent",
+                (true, false) => "server",
+                (true, true) => "non-voter",
+            },
+            state: if token.used { "used" } else { "unused" },
+            spiffe_id: token.node_alias.clone(),
+            created_by: token.created_by.clone(),
+            created_at: seconds(token.created_at_ms),
+            expires_at: seconds(token.expires_at_ms),
+        }
+    }
+}
+
+impl TableRow for TokenRow {
+    fn has_short_ids() -> bool {
+        true
+    }
+
+    fn column_titles(wide: bool) -> Vec<&'static str> {
+        let mut titles = vec!["ID", "KIND", "STATE", "NODE ALIAS", "EXPIRES"];
+        if wide {
+            titles.extend(["CREATED", "CREATED BY"]);
+        }
+        titles
+    }
+
+    fn cells(&self, wide: bool) -> Vec<String> {
+        let time = |seconds| Timestamp::from_unix_secs(seconds).to_string();
+        let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
+        let mut cells = vec![
+            self.id.clone(),
+            self.kind.to_owned(),
+            self.state.to_owned(),
+            or_dash(&self.spiffe_id),
+            time(self.expires_at),
+        ];
+        if wide {
+            cells.extend([time(self.created_at), or_dash(&self.created_by)]);
+        }
+        cells
+    }
+}
+
+async fn fetch_rows(channel: Channel) -> Result<Vec<TokenRow>, Failure> {
+    let mut client = ClusterClient::new(channel);
+    let (mut rows, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let asked = client.list_join_tokens(wire::ListJoinTokensRequest {
+            page_size: 0,
+            page_token,
+        });
+        let page = send_request("list the join tokens", asked).await?;
+        rows.extend(page.tokens.iter().map(TokenRow::from));
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(rows);
+        }
+    }
+}
+
+pub async fn list(channel: Channel, context: &Context) -> Result<(), Failure> {
+    let mut rows = fetch_rows(channel).await?;
+    rows.sort_by_key(|row| row.expires_at);
+    context.output.print_list(&rows, "join tokens")
+}
+
+/// Returns the hash that `input` stands for: that of a whole or partial ID, or else of `input` as a token.
+fn resolve(input: &str, known: &[TokenRow]) -> Result<Vec<u8>, Failure> {
+    let digits = input.strip_prefix(ID_PREFIX).unwrap_or(input);
+    let as_token = token_id(input);
+    let ids = known.iter().map(|row| row.id.as_str());
+    let is_meant = |id: &&str| {
+        let whole = id.trim_start_matches(ID_PREFIX);
+        whole == digits || is_partial_id(digits) && matches_partial_id(whole, digits)
+    };
+    let candidates: Vec<&str> = match ids.clone().any(|id| id == as_token) {
+        true => vec![&as_token],
+        false => ids.filter(is_meant).collect(),
+    };
+    let id = resolve_unique_id(input, &candidates)?;
+    let hash = id.strip_prefix(ID_PREFIX).map(hex::decode);
+    let hash = hash.and_then(Result::ok).filter(|hash| hash.len() == 32);
+    Ok(hash.unwrap_or_else(|| Sha256::digest(input).to_vec()))
+}
+
+/// Tries every token, so that one that was used or has expired does not leave the others valid.
+pub async fn revoke(channel: Channel, inputs: &[String], context: &Context) -> Result<(), Failure> {
+    let mut known = fetch_rows(channel.clone()).await?;
+    let mut client = ClusterClient::new(channel);
+    let (mut revoked, mut failures) = (Vec::new(), Vec::new());
+    for input in inputs {
+        let outcome = async {
+            let token_sha256 = resolve(input, &known)?;
+            let id = join_token_leaf_subject(&token_sha256);
+            let asked = wire::RevokeJoinTokenRequest { token_sha256 };
+            let call = async |asked| client.revoke_join_token(asked).await;
+            send_with_approval(context, "revoke the token", asked, call).await?;
+            Ok::<_, Failure>(id)
+        };
+        match Box::pin(outcome).await {
+            Ok(id) => revoked.push(id),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    known.retain(|row| revoked.contains(&row.id));
+    for row in &mut known {
+        row.state = "revoked";
+    }
+    if !known.is_empty() {
+        context.output.print_list(&known, "revoked tokens")?;
+    }
+    let last = failures.pop();
+    for failure in failures {
+        print_error(&failure.to_string());
+    }
+    last.map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_named_by_its_id_a_part_of_it_or_its_value() {
+        let token = "0197a3c4-5d6e-8001-92ab-1234deadbeef";
+        let hash = Sha256::digest(token).to_vec();
+        let rows = [hash.clone(), vec![0xab; 32]].map(|token_sha256| {
+            TokenRow::from(&wire::JoinTokenInfo {
+                token_sha256,
+                ..wire::JoinTokenInfo::default()
+            })
+        });
+        let digits = hex::encode(&hash);
+        let (start, end) = (digits.get(..8).unwrap(), digits.get(56..).unwrap());
+        let shortened = format!("sha256:…{end}");
+        for input in [token, &token_id(token), &digits, start, end, &shortened] {
+            assert_eq!(resolve(input, &rows).unwrap(), hash, "{input}");
+        }
+        assert_eq!(resolve(token, &[]).unwrap(), hash);
+        assert_eq!(resolve(&token_id(token), &[]).unwrap(), hash);
+    }
+}
