@@ -1,14 +1,13 @@
-//! Going on from a copy of a cluster: a backup, or the data of a server that is left.
+//! Restores a cluster from a backup, or from the data of its last remaining server.
 //!
-//! Always: nothing on this machine counts before everything is written; the new server is the only one of its
-//! cluster, in a new epoch; what was denied in the time that is lost, as far as a copy of the audit log tells, is
-//! denied before the server starts.
-//!
-//! Not here: what an epoch changes (`state::epoch`), and backups themselves (`backup`).
+//! The new server is the only member of its cluster, in a new epoch, and starts only if everything was written. Access that
+//! was removed in the lost period, according to a copy of the audit log, is removed again before it starts. `state::epoch`
+//! defines what an epoch changes, and `backup` creates backups.
 
 pub mod denials;
 pub mod log_copy;
 mod new_epoch;
+pub mod replay;
 mod salvage;
 pub mod source_cluster;
 

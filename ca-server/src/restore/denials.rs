@@ -1,8 +1,14 @@
-//! Classifies and replays the bans, deletions and revocations that a restore lost, as found by `log_copy`.
+//! Classifies the bans, deletions and revocations that a restore lost, as found by `log_copy`, and decides how to replay
+//! each.
 //!
-//! A replay only ever removes access. If the audit event lacks the necessary detail, the denial is reported for an
-//! operator to repeat manually.
+//! A replay only ever removes access, because the copy of the log is not authenticated. If an event lacks the detail for
+//! an exact replay, its object is narrowed or withdrawn, and listed for an operator.
 
+mod entries;
+mod federations;
+mod rules;
+
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -10,24 +16,26 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_identity::operator::OperatorId;
-use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::workload_secret::SecretName;
-use mintmark_proto::mintmark::audit::v1::{FederationChange, GrantChange};
+use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, FederationChange, GrantChange};
 use mintmark_proto::mintmark::cluster::v1 as wire;
+pub use mintmark_proto::mintmark::cluster::v1::Remedy;
 use mintmark_proto::mintmark::raft::v1::{
-    BanAgent, ChangeSecretAccess, DeleteEntries, DeleteSecret, EndGrant, EraseOperatorName,
-    EvictAgent, PutGrant, RemoveFederation, RemoveTokenIssuer, RevokeApiKey, SetOperatorState,
-    TaintAuthority, UpdateEntries, WithdrawAuthenticator, WithholdAccess, command::Body,
-    update_entries::Update,
+    BanAgent, BeginEpoch, ChangeSecretAccess, CommandResult, DeleteEntries, DeleteSecret, EndGrant,
+    EraseOperatorName, EvictAgent, ItemResult, LostBan, PutGrant, Refusal, RemoveTokenIssuer,
+    RevokeApiKey, SetOperatorState, TaintAuthority, WithdrawAuthenticator, WithholdAccess,
+    command::Body,
 };
 use mintmark_proto::mintmark::state::v1 as pb;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::state::{ENTRY_BATCH_MAX, LOCKOUT_DURATION, State, operator_name_vault_record};
+use self::federations::ended_federation;
+use crate::state::{
+    ENTRY_BATCH_MAX, FORMAT_GUARDS, LOCKOUT_DURATION, State, Withdrawal, operator_name_vault_record,
+};
 
 /// A denial, as recorded by an audit event.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -41,8 +49,14 @@ pub struct LostDenial {
     pub grant: Option<GrantChange>,
     /// For a federation, its state after the change.
     pub federation: Option<FederationChange>,
-    /// For an entry, its selectors after the change, to the extent that the log has them.
-    pub selectors: Vec<String>,
+    /// For an entry, its state after the change, to the extent that logs of every format have it.
+    pub entry: Option<EntryChange>,
+    /// The whole change, if the log has it.
+    pub change: Option<Change>,
+    /// For a ban, the selector of the agent's certificate, if the log has it.
+    pub certificate_selector: String,
+    /// In a report, what the restore did instead of an exact replay.
+    pub remedy: Remedy,
 }
 
 impl LostDenial {
@@ -61,6 +75,18 @@ impl LostDenial {
     pub fn kind(&self) -> Option<DenialKind> {
         DenialKind::of_action(&self.action)
     }
+
+    /// Returns the denial as a report lists it.
+    #[must_use]
+    pub fn to_report(&self, remedy: Remedy) -> Self {
+        Self {
+            action: self.action.clone(),
+            subject: self.subject.clone(),
+            at: self.at,
+            remedy,
+            ..Self::default()
+        }
+    }
 }
 
 impl From<LostDenial> for wire::LostDenial {
@@ -71,7 +97,12 @@ impl From<LostDenial> for wire::LostDenial {
             at_ms: denial.at.unix_millis(),
             grant: denial.grant,
             federation: denial.federation,
-            selectors: denial.selectors,
+            // Servers of release 0.3 read these instead of `entry`.
+            selectors: denial.entry.clone().unwrap_or_default().selectors,
+            entry: denial.entry,
+            change: denial.change,
+            certificate_selector: denial.certificate_selector,
+            remedy: denial.remedy.into(),
         }
     }
 }
@@ -79,12 +110,15 @@ impl From<LostDenial> for wire::LostDenial {
 impl From<wire::LostDenial> for LostDenial {
     fn from(denial: wire::LostDenial) -> Self {
         Self {
+            remedy: denial.remedy(),
             action: denial.action,
             subject: denial.subject,
             at: Timestamp::from_unix_millis(denial.at_ms),
             grant: denial.grant,
             federation: denial.federation,
-            selectors: denial.selectors,
+            entry: denial.entry,
+            change: denial.change,
+            certificate_selector: denial.certificate_selector,
         }
     }
 }
@@ -165,29 +199,28 @@ impl DenialKind {
         matches!(self, Self::EntryChanges | Self::Servers | Self::Settings)
     }
 
-    /// Returns the kind of denial that an accepted event with this action may represent. A test checks this list
-    /// against all commands.
+    /// Returns the kind of denial that an accepted event with this action may represent.
     #[must_use]
     pub fn of_action(action: &str) -> Option<Self> {
-        Some(match action {
-            "agent.ban" | "agent.evict" => Self::AgentBans,
-            "entry.delete" => Self::EntryDeletions,
-            "entry.update" => Self::EntryChanges,
-            "authority.taint" | "authority.revoke" => Self::Authorities,
-            "grant.update" | "grant.end" => Self::Grants,
-            "operator.suspend"
-            | "operator.withhold"
-            | "operator.erase-name"
-            | "authenticator.withdraw" => Self::Operators,
-            "key.rotate" | "key.revoke" => Self::ApiKeys,
-            "issuer.update" | "issuer.remove" => Self::Issuers,
-            "server.remove" | "server.compromise" | "trust-domain-key.prepare" => Self::Servers,
-            "settings.change" | "witnesses.change" | "approvals.change" | "policy.change" => {
+        use Withdrawal as W;
+        Some(match Withdrawal::of_action(action)? {
+            W::AgentBan | W::AgentEviction => Self::AgentBans,
+            W::EntryDeletion => Self::EntryDeletions,
+            W::EntryUpdate => Self::EntryChanges,
+            W::AuthorityTaint | W::AuthorityRevocation => Self::Authorities,
+            W::GrantUpdate | W::GrantEnd => Self::Grants,
+            W::OperatorSuspension
+            | W::OperatorLockout
+            | W::OperatorNameErasure
+            | W::AuthenticatorWithdrawal => Self::Operators,
+            W::KeyRotation | W::KeyRevocation => Self::ApiKeys,
+            W::IssuerUpdate | W::IssuerRemoval => Self::Issuers,
+            W::ServerRemoval | W::ServerCompromise | W::TrustDomainKeyReplacement => Self::Servers,
+            W::SettingsChange | W::WitnessesChange | W::ApprovalRuleChange | W::PolicyChange => {
                 Self::Settings
             }
-            "federation.remove" | "federation.update" => Self::Federations,
-            "secret.rotate" | "secret.delete" | "secret.withdraw" => Self::Secrets,
-            _ => return None,
+            W::FederationUpdate | W::FederationRefresh | W::FederationRemoval => Self::Federations,
+            W::SecretRotation | W::SecretDeletion | W::SecretWithdrawal => Self::Secrets,
         })
     }
 }
@@ -209,6 +242,7 @@ impl FromStr for DenialKind {
 
 /// How to replay a denial.
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "a step is consumed at once")]
 pub enum DenialReplayStep {
     /// Apply this command.
     Command(Body),
@@ -216,17 +250,55 @@ pub enum DenialReplayStep {
     Deferred,
     /// The state does not contain the target of the denial.
     NothingToReplay,
-    /// Apply the command, if any; an operator must do the rest.
-    NeedsOperator(Option<Body>),
+    /// Try these commands in order until one is accepted. An operator must do the rest.
+    NeedsOperator(Vec<(Remedy, Body)>),
+}
+
+impl DenialReplayStep {
+    const LIST_ONLY: Self = Self::NeedsOperator(Vec::new());
+
+    fn withdraw(body: Option<Body>) -> Self {
+        Self::NeedsOperator(Vec::from_iter(body.map(|body| (Remedy::Withdrawn, body))))
+    }
+}
+
+/// The outcome of a command that replays a denial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayOutcome {
+    Applied,
+    /// The target is gone, or was denied already.
+    NotNeeded,
+    /// The denial is still needed, so it must be reported.
+    Refused,
+}
+
+impl From<Refusal> for ReplayOutcome {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Unspecified => Self::Applied,
+            Refusal::NotFound | Refusal::AuthorityState => Self::NotNeeded,
+            _ => Self::Refused,
+        }
+    }
+}
+
+impl From<&CommandResult> for ReplayOutcome {
+    fn from(result: &CommandResult) -> Self {
+        let mut items = result.items.iter().map(ItemResult::refusal);
+        let refused_item = items.find(|refusal| *refusal != Refusal::Unspecified);
+        refused_item.unwrap_or_else(|| result.refusal()).into()
+    }
 }
 
 /// Deferred denials, which are applied in batches or when the new epoch starts.
 #[derive(Debug, Default)]
 pub struct PendingDenials {
-    /// Agents to deny even though the state does not know them.
-    pub agents: Vec<String>,
+    /// Agents whose old SVIDs must not readmit them.
+    evicted_agents: Vec<String>,
+    /// Bans that `BanAgent` cannot express: the certificate selector, if any, by agent ID.
+    bans: BTreeMap<String, String>,
     /// Authorities that must not be in the bundle.
-    pub authorities: Vec<String>,
+    authorities: Vec<String>,
     entries: Vec<String>,
 }
 
@@ -238,15 +310,21 @@ impl PendingDenials {
         state: &State,
         now: Timestamp,
     ) -> DenialReplayStep {
+        use Withdrawal as W;
         let subject = denial.subject.as_str();
-        match denial.action.as_str() {
-            "agent.ban" | "agent.evict" => self.agent(denial, state),
-            "entry.delete" if has_entry(state, subject) => {
+        let Some(withdrawal) = Withdrawal::of_action(&denial.action) else {
+            return DenialReplayStep::NothingToReplay;
+        };
+        match withdrawal {
+            W::AgentBan => self.ban(denial, state),
+            W::AgentEviction => self.eviction(subject, state),
+            W::EntryDeletion if has_entry(state, subject) => {
                 self.entries.push(subject.to_owned());
                 DenialReplayStep::Deferred
             }
-            "entry.update" => changed_entry(denial, state),
-            "authority.taint" if state.authority(subject).is_some() => {
+            W::EntryDeletion => DenialReplayStep::NothingToReplay,
+            W::EntryUpdate => entries::changed_entry(denial, state),
+            W::AuthorityTaint if state.authority(subject).is_some() => {
                 let authority_id = subject.to_owned();
                 DenialReplayStep::Command(Body::TaintAuthority(TaintAuthority {
                     authority_id,
@@ -254,46 +332,78 @@ impl PendingDenials {
                 }))
             }
             // An unknown authority must not be readmitted later on the evidence of a statement.
-            "authority.taint" | "authority.revoke" => {
+            W::AuthorityTaint | W::AuthorityRevocation => {
                 self.authorities.push(subject.to_owned());
                 DenialReplayStep::Deferred
             }
-            "grant.update" | "grant.end" => changed_grant(denial, state, now),
-            "operator.suspend" | "operator.erase-name" => operator(denial, state),
-            "operator.withhold" => withheld_access(denial, state, now),
-            "authenticator.withdraw" => withdrawn_authenticator(subject, state),
-            "key.rotate" | "key.revoke" => revoked_key(subject, state),
-            "issuer.update" | "issuer.remove" => token_issuer(denial, state),
-            "federation.remove" => DenialReplayStep::Command(ended_federation(subject)),
-            "federation.update" => changed_federation(denial, state),
-            "secret.rotate" | "secret.delete" => secret(denial, state),
-            "secret.withdraw" => withdrawn_secret(subject, state),
-            "server.remove"
-            | "server.compromise"
-            | "trust-domain-key.prepare"
-            | "settings.change"
-            | "witnesses.change"
-            | "approvals.change"
-            | "policy.change" => DenialReplayStep::NeedsOperator(None),
-            _ => DenialReplayStep::NothingToReplay,
+            W::GrantUpdate | W::GrantEnd => changed_grant(denial, state, now),
+            W::OperatorSuspension => suspended_operator(subject, state),
+            W::OperatorNameErasure => erased_name(subject, state),
+            W::OperatorLockout => withheld_access(denial, state, now),
+            W::AuthenticatorWithdrawal => withdrawn_authenticator(subject, state),
+            W::KeyRotation | W::KeyRevocation => revoked_key(subject, state),
+            W::IssuerUpdate | W::IssuerRemoval => token_issuer(denial, state),
+            W::FederationRemoval => DenialReplayStep::Command(ended_federation(subject)),
+            W::FederationUpdate | W::FederationRefresh => {
+                federations::changed_federation(denial, state)
+            }
+            W::SecretRotation | W::SecretDeletion => secret(denial, state),
+            W::SecretWithdrawal => withdrawn_secret(subject, state),
+            W::SettingsChange => rules::changed_settings(denial, state),
+            W::ApprovalRuleChange => rules::changed_approval_rule(denial, state),
+            W::PolicyChange => rules::changed_policy(subject),
+            // Withdrawing these would stop the cluster.
+            W::ServerRemoval
+            | W::ServerCompromise
+            | W::TrustDomainKeyReplacement
+            | W::WitnessesChange => DenialReplayStep::LIST_ONLY,
         }
     }
 
-    fn agent(&mut self, denial: &LostDenial, state: &State) -> DenialReplayStep {
-        // The log redacts the ID of an agent that had not joined yet; it had no SVID to deny.
-        let Ok(agent) = SpiffeId::parse(&denial.subject) else {
-            return DenialReplayStep::NothingToReplay;
+    fn ban(&mut self, denial: &LostDenial, state: &State) -> DenialReplayStep {
+        let Some(agent) = named_agent(&denial.subject, state) else {
+            return DenialReplayStep::LIST_ONLY;
         };
-        let (agent_id, is_ban) = (denial.subject.clone(), denial.action == "agent.ban");
+        let (agent_id, certificate) = (agent.to_string(), &denial.certificate_selector);
         let is_known = state.agent_record(&agent).is_some();
-        if !is_known || !is_ban {
-            // The state forgets an evicted agent, but its old SVIDs may still be presented.
-            self.agents.push(agent_id.clone());
+        if state.format_version() >= FORMAT_GUARDS && (!is_known || !certificate.is_empty()) {
+            self.bans.insert(agent_id, certificate.clone());
+            return DenialReplayStep::Deferred;
         }
-        match (is_known, is_ban) {
-            (false, _) => DenialReplayStep::Deferred,
-            (true, true) => DenialReplayStep::Command(Body::BanAgent(BanAgent { agent_id })),
-            (true, false) => DenialReplayStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
+        if is_known {
+            return DenialReplayStep::Command(Body::BanAgent(BanAgent { agent_id }));
+        }
+        // A running cluster of an earlier format cannot store the ban of an unknown agent, only refuse its old SVIDs.
+        self.evicted_agents.push(agent_id);
+        DenialReplayStep::LIST_ONLY
+    }
+
+    fn eviction(&mut self, subject: &str, state: &State) -> DenialReplayStep {
+        let Some(agent) = named_agent(subject, state) else {
+            return DenialReplayStep::LIST_ONLY;
+        };
+        let agent_id = agent.to_string();
+        // An eviction lifts an earlier ban.
+        self.bans.remove(&agent_id);
+        self.evicted_agents.push(agent_id.clone());
+        match state.agent_record(&agent) {
+            Some(_) => DenialReplayStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
+            None => DenialReplayStep::Deferred,
+        }
+    }
+
+    /// Adds the denials that take effect when the new epoch starts to the command that starts it.
+    #[must_use]
+    pub fn add_to(&self, epoch: BeginEpoch) -> BeginEpoch {
+        let bans = self.bans.iter().map(|(agent, certificate)| LostBan {
+            agent_id: agent.clone(),
+            certificate_selector: certificate.clone(),
+        });
+        BeginEpoch {
+            denied_agents: self.evicted_agents.clone(),
+            revoked_authorities: self.authorities.clone(),
+            bans: bans.collect(),
+            ..epoch
         }
     }
 
@@ -305,7 +415,7 @@ impl PendingDenials {
 }
 
 /// Strips the type prefix from a subject such as `key/ID`.
-fn id_in(subject: &str) -> &str {
+pub(super) fn id_in(subject: &str) -> &str {
     subject.split_once('/').map_or(subject, |(_, id)| id)
 }
 
@@ -313,28 +423,14 @@ pub(crate) fn has_entry(state: &State, id: &str) -> bool {
     EntryId::parse(id).is_ok_and(|id| state.entry(&id).is_some())
 }
 
-/// The log does not contain the complete new entry. Until an operator restores it, the entry requires both the old and
-/// the new selectors, and loses `admin` and `downstream` in case the change removed them.
-fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
-    let id = EntryId::parse(&denial.subject).ok();
-    let Some(old) = id.and_then(|id| state.entry(&id)) else {
-        return DenialReplayStep::NothingToReplay;
+/// Resolves the subject of an agent's event, which is the hash of its ID if that does not fit into a leaf.
+fn named_agent(subject: &str, state: &State) -> Option<SpiffeId> {
+    let Some(hash) = subject.strip_prefix("sha256:") else {
+        return SpiffeId::parse(subject).ok();
     };
-    let mut new = old.clone();
-    (new.admin, new.downstream) = (false, false);
-    let selectors = denial.selectors.iter();
-    new.selectors
-        .extend(selectors.filter_map(|selector| selector.parse::<Selector>().ok()));
-    if new == *old {
-        return DenialReplayStep::NeedsOperator(None);
-    }
-    let update = Update {
-        entry: Some((&new).into()),
-        expected_revision: 0,
-    };
-    DenialReplayStep::NeedsOperator(Some(Body::UpdateEntries(UpdateEntries {
-        updates: vec![update],
-    })))
+    let mut ids = state.agent_records().map(|record| &record.agent_id);
+    let id = ids.find(|id| hex::encode(Sha256::digest(id)) == hash)?;
+    SpiffeId::parse(id).ok()
 }
 
 fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialReplayStep {
@@ -377,40 +473,49 @@ fn after(old: &Grant, change: &GrantChange) -> Option<Grant> {
     (sha256.as_slice() == change.grant_sha256).then_some(new)
 }
 
-fn operator(denial: &LostDenial, state: &State) -> DenialReplayStep {
-    let id = id_in(&denial.subject).to_owned();
-    let Ok(known) = id.parse::<OperatorId>() else {
-        return DenialReplayStep::NothingToReplay;
+fn erased_name(subject: &str, state: &State) -> DenialReplayStep {
+    let id = id_in(subject).to_owned();
+    let record = id.parse().ok().map(|id| operator_name_vault_record(&id));
+    match record.and_then(|name| state.vault_record(&name)) {
+        Some(_) => DenialReplayStep::Command(Body::EraseOperatorName(EraseOperatorName { id })),
+        None => DenialReplayStep::NothingToReplay,
+    }
+}
+
+fn suspended_operator(subject: &str, state: &State) -> DenialReplayStep {
+    let id = id_in(subject).to_owned();
+    let suspension = SetOperatorState {
+        id,
+        suspended: true,
     };
-    if denial.action == "operator.erase-name" {
-        return match state.vault_record(&operator_name_vault_record(&known)) {
-            Some(_) => DenialReplayStep::Command(Body::EraseOperatorName(EraseOperatorName { id })),
-            None => DenialReplayStep::NothingToReplay,
-        };
-    }
-    match state.operator(&known) {
-        Some(_) => DenialReplayStep::Command(Body::SetOperatorState(SetOperatorState {
-            id,
-            suspended: true,
-        })),
-        // The user would get a different ID at the next sign-in.
-        None => DenialReplayStep::NeedsOperator(None),
-    }
+    keep_operator_out(subject, state, Body::SetOperatorState(suspension))
 }
 
 /// Replays a detection rule's lockout. Its one-hour duration restarts with the restore.
 fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> DenialReplayStep {
-    let operator_id = id_in(&denial.subject).to_owned();
-    let is_known = operator_id
-        .parse::<OperatorId>()
-        .is_ok_and(|id| state.operator(&id).is_some());
-    if !is_known || now >= denial.at.saturating_add(LOCKOUT_DURATION) {
+    if now >= denial.at.saturating_add(LOCKOUT_DURATION) {
         return DenialReplayStep::NothingToReplay;
     }
-    DenialReplayStep::Command(Body::WithholdAccess(WithholdAccess {
-        operator_id,
+    let lockout = WithholdAccess {
+        operator_id: id_in(&denial.subject).to_owned(),
         rule: "restore".to_owned(),
-    }))
+    };
+    keep_operator_out(&denial.subject, state, Body::WithholdAccess(lockout))
+}
+
+/// An operator whose first sign-in is lost could simply sign in again. An API key can be revoked instead. The log does not
+/// identify a user, who would get a new ID, so sign-in is turned off.
+fn keep_operator_out(subject: &str, state: &State, command: Body) -> DenialReplayStep {
+    let Ok(id) = id_in(subject).parse::<OperatorId>() else {
+        return DenialReplayStep::NothingToReplay;
+    };
+    if state.operator(&id).is_some() {
+        DenialReplayStep::Command(command)
+    } else if state.api_key(&id).is_some() {
+        revoked_key(subject, state)
+    } else {
+        DenialReplayStep::withdraw(rules::turn_sign_in_off(state))
+    }
 }
 
 fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
@@ -432,7 +537,7 @@ fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     }
     let removal = Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
     match denial.action.as_str() {
-        "issuer.update" => DenialReplayStep::NeedsOperator(Some(removal)),
+        "issuer.update" => DenialReplayStep::withdraw(Some(removal)),
         _ => DenialReplayStep::Command(removal),
     }
 }
@@ -459,7 +564,7 @@ fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
     }
     let deletion = Body::DeleteSecret(DeleteSecret { name });
     match denial.action.as_str() {
-        "secret.rotate" => DenialReplayStep::NeedsOperator(Some(deletion)),
+        "secret.rotate" => DenialReplayStep::withdraw(Some(deletion)),
         _ => DenialReplayStep::Command(deletion),
     }
 }
@@ -479,34 +584,6 @@ fn withdrawn_secret(subject: &str, state: &State) -> DenialReplayStep {
         entry_id: entry_id.to_owned(),
         allow: false,
     }))
-}
-
-/// Removes a federation even if the state does not know it, so that a configuration file cannot recreate it.
-fn ended_federation(subject: &str) -> Body {
-    Body::RemoveFederation(RemoveFederation {
-        trust_domain: subject.to_owned(),
-        even_unknown: true,
-        ..RemoveFederation::default()
-    })
-}
-
-/// The log does not contain the new bundle and the old one may include a revoked key, so a changed federation is
-/// removed until an operator recreates it.
-fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
-    let domain = TrustDomain::parse(&denial.subject).ok();
-    let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
-        return DenialReplayStep::NothingToReplay;
-    };
-    let endpoint = old.record().endpoint.clone().unwrap_or_default();
-    let is_same = denial.federation.as_ref().is_some_and(|new| {
-        let bundle = Sha256::digest(&old.record().bundle);
-        (&new.url, &new.endpoint_id) == (&endpoint.url, &endpoint.spiffe_id)
-            && new.bundle_sha256 == bundle.as_slice()
-    });
-    match is_same {
-        true => DenialReplayStep::NothingToReplay,
-        false => DenialReplayStep::NeedsOperator(Some(ended_federation(&denial.subject))),
-    }
 }
 
 #[cfg(test)]

@@ -6,15 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
+use mintmark_audit::document::ChangeDocument;
 use mintmark_audit::sink::view::HIDDEN_ID_PREFIX;
 use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::{FederationChange, GrantChange, Leaf};
+use mintmark_proto::mintmark::audit::v1::{EntryChange, FederationChange, GrantChange, Leaf};
 use prost::Message as _;
 use serde::Deserialize;
 use thiserror::Error;
 
-use super::denials::{DenialKind, LostDenial};
+use super::denials::{DenialKind, LostDenial, Remedy, id_in};
+use crate::state::changes::{ChangeAssembler, is_continuation};
 
 /// An error reading a copy of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -87,14 +89,46 @@ struct Line {
     authority: Option<AuthorityPart>,
     #[serde(default)]
     federation: Option<FederationPart>,
+    #[serde(default)]
+    attestation: Option<AttestationPart>,
+    #[serde(default)]
+    change: Option<ChangeDocument>,
+}
+
+#[derive(Deserialize)]
+struct AttestationPart {
+    #[serde(default)]
+    shown: Vec<String>,
 }
 
 #[derive(Deserialize)]
 struct EntryPart {
     entry_id: String,
+    #[serde(default)]
+    revision: u64,
+    #[serde(default)]
+    parent_id: String,
+    #[serde(default)]
+    entry_sha256: String,
     /// The selectors that fit into the event. An overlong one appears only as a hash and is ignored.
     #[serde(default)]
     selectors: Vec<String>,
+}
+
+impl From<EntryPart> for EntryChange {
+    fn from(mut part: EntryPart) -> Self {
+        let hashed = ["sha256:", HIDDEN_ID_PREFIX];
+        part.selectors
+            .retain(|one| !hashed.iter().any(|prefix| one.starts_with(prefix)));
+        Self {
+            entry_id: part.entry_id,
+            revision: part.revision,
+            parent_id: part.parent_id,
+            entry_sha256: hex::decode(part.entry_sha256).unwrap_or_default(),
+            selectors: part.selectors,
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -121,11 +155,18 @@ struct FederationPart {
     endpoint_id: String,
     #[serde(default)]
     bundle_sha256: String,
+    #[serde(default)]
+    sequence: u64,
+    #[serde(default)]
+    authority_hashes: Vec<String>,
 }
 
 impl From<FederationPart> for FederationChange {
     fn from(part: FederationPart) -> Self {
+        let hashes = part.authority_hashes.iter();
         Self {
+            sequence: part.sequence,
+            authority_hashes: hashes.filter_map(|one| hex::decode(one).ok()).collect(),
             url: part.url,
             endpoint_id: part.endpoint_id,
             bundle_sha256: hex::decode(part.bundle_sha256).unwrap_or_default(),
@@ -326,15 +367,36 @@ impl LogCopyReader {
             });
         }
         let events = self.lost.into_iter();
+        let events = events.filter_map(|(index, event)| Some((index, event?)));
         Ok(LostPeriod {
             until: self.last.and_then(|(_, time)| time.parse().ok()),
             overlaps_known_log,
             last_activated_authority: self.last_activated_authority,
-            events: events
-                .filter_map(|(index, event)| Some((index, event?)))
-                .collect(),
+            events: join_continuations(events),
         })
     }
+}
+
+/// Gives each event its whole change, which may span several leaves, or none if a part is missing.
+fn join_continuations(events: impl Iterator<Item = (u64, LostDenial)>) -> Vec<(u64, LostDenial)> {
+    let (mut assembler, mut joined) = (ChangeAssembler::default(), BTreeMap::new());
+    for (index, mut event) in events {
+        let leaf = Leaf {
+            index,
+            action: event.action.clone(),
+            change: event.change.take(),
+            ..Leaf::default()
+        };
+        if !is_continuation(&event.action) {
+            joined.insert(index, event);
+        }
+        for whole in assembler.push(leaf) {
+            if let Some(event) = joined.get_mut(&whole.index) {
+                event.change = whole.change.filter(|change| change.continuations == 0);
+            }
+        }
+    }
+    joined.into_iter().collect()
 }
 
 /// Returns true if the action creates an object, which the restored state therefore never had.
@@ -353,30 +415,31 @@ fn is_creation(action: &str) -> bool {
 fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
     let matters = DenialKind::of_action(&line.action).is_some()
         || is_creation(&line.action)
+        || is_continuation(&line.action)
         || ["operator.resume", "federation.create", "secret.allow"].contains(&line.action.as_str());
     let is_event = matters && line.decision == "accepted" && line.reason != "expired";
     if !is_event && line.action != LOST_LEAF_ACTION {
         return None;
     }
-    let is_whole = |selector: &String| {
-        !["sha256:", HIDDEN_ID_PREFIX]
-            .iter()
-            .any(|one| selector.starts_with(one))
-    };
-    let (subject, selectors) = match line.entry {
-        Some(entry) if line.action.starts_with("entry.") => {
-            let selectors = entry.selectors.into_iter().filter(is_whole);
-            (entry.entry_id, selectors.collect())
-        }
-        _ => (line.subject, Vec::new()),
-    };
+    let entry = line.entry.filter(|_| line.action.starts_with("entry."));
+    // Only these replays read the change, and a request to a running cluster has a size limit.
+    let reads_change = is_continuation(&line.action)
+        || ["entry.update", "settings.change", "approvals.change"].contains(&line.action.as_str());
+    let shown = line
+        .attestation
+        .and_then(|one| one.shown.into_iter().next());
     Some(LostDenial {
+        subject: entry
+            .as_ref()
+            .map_or(line.subject, |one| one.entry_id.clone()),
         action: line.action,
-        subject,
         at,
         grant: line.grant.map(Into::into),
         federation: line.federation.map(Into::into),
-        selectors,
+        entry: entry.map(Into::into),
+        change: line.change.filter(|_| reads_change).map(Into::into),
+        certificate_selector: shown.unwrap_or_default(),
+        remedy: Remedy::Unspecified,
     })
 }
 
@@ -389,7 +452,7 @@ impl LostPeriod {
         &self,
         should_include: impl Fn(DenialKind, Timestamp) -> bool,
     ) -> Result<Vec<LostDenial>, LogCopyError> {
-        let (mut last, mut new) = (BTreeMap::new(), BTreeSet::new());
+        let (mut last, mut new, mut deleted) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         for (index, event) in &self.events {
             let is_wanted = event
                 .kind()
@@ -397,56 +460,59 @@ impl LostPeriod {
             if !is_wanted || !is_legible(*index, event)? {
                 continue;
             }
-            let about = (matter(&event.action), event.subject.as_str());
+            let about = object_of(event);
             // The restored state never had this object, so later changes to it are irrelevant.
             if is_creation(&event.action) && !last.contains_key(&about) {
                 new.insert(about);
             }
-            if !new.contains(&about) {
+            // The operator of an API key has the key's ID.
+            let is_of_new_key = event.action.starts_with("operator.")
+                && new.contains(&("key", id_in(&event.subject)));
+            if !new.contains(&about) && !is_of_new_key {
                 last.insert(about, (*index, event));
+            }
+            if event.action == "entry.delete" {
+                deleted.insert(about);
             }
         }
         let mut last: Vec<_> = last.into_values().collect();
         last.sort_by_key(|(index, _)| *index);
-        let denials = last.into_iter().map(|(_, event)| event.clone());
-        let denials = denials.map(|event| match event.action.as_str() {
-            // The object was deleted and recreated, and the restored state has the old version.
-            "entry.create" => LostDenial {
-                action: "entry.update".to_owned(),
-                ..event
-            },
-            "issuer.create" => LostDenial {
-                action: "issuer.update".to_owned(),
-                ..event
-            },
-            "secret.create" => LostDenial {
-                action: "secret.rotate".to_owned(),
-                ..event
-            },
-            // The same applies to a federation.
-            "federation.create" => LostDenial {
-                action: "federation.update".to_owned(),
-                ..event
-            },
-            _ => event,
+        let denials = last.into_iter().map(|(_, event)| {
+            let mut denial = event.clone();
+            as_replacement(&event.action).clone_into(&mut denial.action);
+            // An entry that was created again is a different one: it has lost the old one's secrets, for example.
+            if deleted.contains(&object_of(event)) {
+                (denial.entry, denial.change) = (None, None);
+            }
+            denial
         });
         Ok(denials.filter(|event| event.kind().is_some()).collect())
     }
 }
 
-/// Returns true if the event's subject is readable. Events that could only be reported are skipped if it is not; for
-/// others that is an error.
+/// Maps a creation to a change, for an object that was deleted and recreated while the restored state has its old version.
+fn as_replacement(action: &str) -> &str {
+    match action {
+        "entry.create" => "entry.update",
+        "grant.create" => "grant.update",
+        "key.create" => "key.rotate",
+        "issuer.create" => "issuer.update",
+        "secret.create" => "secret.rotate",
+        "federation.create" => "federation.update",
+        action => action,
+    }
+}
+
+/// Returns true if the event can be used. An unreadable subject is an error if the replay needs it.
 fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     let is_erased = event.subject.is_empty();
     if !is_erased && !event.subject.starts_with(HIDDEN_ID_PREFIX) {
         return Ok(true);
     }
-    let is_light = matches!(
-        event.kind(),
-        Some(DenialKind::EntryChanges | DenialKind::Settings | DenialKind::Servers) | None
-    );
-    if is_light && event.action != LOST_LEAF_ACTION {
-        return Ok(false);
+    match event.kind() {
+        Some(DenialKind::Settings | DenialKind::Servers) => return Ok(true),
+        None if event.action != LOST_LEAF_ACTION => return Ok(false),
+        _ => {}
     }
     let action = event.action.clone();
     Err(match is_erased {
@@ -455,18 +521,23 @@ fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     })
 }
 
-/// Groups the actions that supersede one another for the same subject.
-fn matter(action: &str) -> &str {
-    match action {
-        "operator.suspend" | "operator.resume" => "operator",
-        "entry.create" | "entry.update" | "entry.delete" => "entry",
-        "grant.create" | "grant.update" | "grant.end" => "grant",
-        "key.create" | "key.rotate" | "key.revoke" => "key",
-        "issuer.create" | "issuer.update" | "issuer.remove" => "issuer",
-        "secret.create" | "secret.rotate" | "secret.delete" => "secret",
-        "secret.allow" | "secret.withdraw" => "access to a secret",
-        "federation.create" | "federation.update" | "federation.remove" => "federation",
-        action => action,
+/// Identifies what an event is about. A later event about the same object supersedes an earlier one.
+fn object_of(event: &LostDenial) -> (&str, &str) {
+    let subject = event.subject.as_str();
+    match event.action.as_str() {
+        "operator.suspend" | "operator.resume" => ("operator", subject),
+        "entry.create" | "entry.update" | "entry.delete" => ("entry", subject),
+        "grant.create" | "grant.update" | "grant.end" => ("grant", subject),
+        "key.create" | "key.rotate" | "key.revoke" => ("key", id_in(subject)),
+        "issuer.create" | "issuer.update" | "issuer.remove" => ("issuer", subject),
+        "secret.create" | "secret.rotate" | "secret.delete" => ("secret", subject),
+        "secret.allow" | "secret.withdraw" => ("access to a secret", subject),
+        "federation.create" | "federation.update" | "federation.refresh" | "federation.remove" => {
+            ("federation", subject)
+        }
+        // The subject is the new value, and the cluster has only one.
+        action @ ("approvals.change" | "policy.change") => (action, ""),
+        action => (action, subject),
     }
 }
 

@@ -1,7 +1,4 @@
 //! Starts a new epoch in the restored state, before any server runs.
-//!
-//! Each step is a command that goes through `apply()` and produces its audit event, exactly as if it came from the Raft
-//! log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,9 +13,7 @@ use mintmark_identity::statement::{TrustDomainKeyPin, trust_domain_key_pin};
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_identity::svid::x509::peer_certificate::PeerName;
 use mintmark_proto::mintmark::raft::v1 as pb;
-use mintmark_proto::mintmark::raft::v1::{
-    Actor, BeginEpoch, Command, CommandResult, RaiseFormat, Refusal, actor, command,
-};
+use mintmark_proto::mintmark::raft::v1::BeginEpoch;
 use mintmark_proto::mintmark::state::v1::{Server, WrappedDataKey};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
@@ -28,12 +23,13 @@ use mintmark_vault::trust_domain_key::TrustDomainKey;
 use mintmark_vault::wrap::WrapContext;
 use mintmark_vault::{Vault, open_record, seal_record};
 
-use super::denials::{DenialReplayStep, LostDenial, PendingDenials};
+use super::denials::LostDenial;
+use super::replay::Replay;
 use super::{RestoreError, RestoreReport};
 use crate::app::identity_files::{ClusterMembership, IdentityFiles, PeerKey};
 use crate::authority::log_key::generate_log_key;
 use crate::config::Config;
-use crate::state::{COMMAND_VERSION, FORMAT_NEWEST, State};
+use crate::state::State;
 
 /// Returns the pin of the state's trust-domain key.
 pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreError> {
@@ -46,52 +42,15 @@ pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreEr
     trust_domain_key_pin(&certificate).map_err(|error| broken(&error))
 }
 
-/// A state to which commands are applied directly, without Raft.
-struct OfflineReplay {
-    state: State,
-    now: Timestamp,
-    leaves: Vec<Vec<u8>>,
-}
-
-impl OfflineReplay {
-    fn apply(&mut self, body: command::Body) -> CommandResult {
-        let command = Command {
-            version: COMMAND_VERSION,
-            time_ms: self.now.unix_millis(),
-            actor: Some(Actor {
-                kind: actor::Kind::Local.into(),
-                ..Actor::default()
-            }),
-            body: Some(body),
-            ..Command::default()
-        };
-        let index = self.state.position().index.saturating_add(1);
-        let applied = self.state.apply(index, &command);
-        self.leaves.extend(applied.leaves);
-        applied.result
-    }
-
-    fn demand(&mut self, body: command::Body) -> Result<(), RestoreError> {
-        let result = self.apply(body);
-        match result.refusal() {
-            Refusal::Unspecified => Ok(()),
-            _ => Err(RestoreError::BeginEpoch(result.detail)),
-        }
-    }
-}
-
 /// A restored state with the lost denials replayed. Its epoch starts once the data keys are available.
 pub struct NewEpoch {
-    replay: OfflineReplay,
+    replay: Replay,
     host: Host,
     vault: Vault,
     peer_key: PeerKey,
     server: Server,
-    denied: PendingDenials,
     known_until: Timestamp,
     ground: &'static str,
-    repeated: usize,
-    by_hand: Vec<LostDenial>,
 }
 
 impl NewEpoch {
@@ -104,20 +63,7 @@ impl NewEpoch {
         lost_denials: &[LostDenial],
     ) -> Result<Self, RestoreError> {
         let known_until = state.last_command_time();
-        let mut replay = OfflineReplay {
-            state,
-            // Command timestamps never decrease, and the state may come from a server whose clock was ahead.
-            now: host.clock.now().max(known_until),
-            leaves: Vec::new(),
-        };
-        // This is the only server of the cluster, so no older build has to understand the format.
-        if replay.state.format_version() < FORMAT_NEWEST {
-            replay.demand(command::Body::RaiseFormat(RaiseFormat {
-                format: FORMAT_NEWEST,
-            }))?;
-        }
-        let (mut denied, mut by_hand) = (PendingDenials::default(), Vec::new());
-        let repeated = replay.repeat(lost_denials, &mut denied, &mut by_hand);
+        let replay = Replay::in_newest_format(state, lost_denials, host.clock.now())?;
         let vault = Vault::open_or_create(
             &*host.disk,
             &identity_files.vault_file(),
@@ -153,11 +99,8 @@ impl NewEpoch {
             vault,
             peer_key,
             server,
-            denied,
             known_until,
             ground,
-            repeated,
-            by_hand,
         })
     }
 
@@ -239,10 +182,9 @@ impl NewEpoch {
             log_key_record: Some(log_key_record),
             only_server: Some(self.server.clone()),
             wrapped_data_keys: wrapped_data_keys?,
-            denied_agents: std::mem::take(&mut self.denied.agents),
-            revoked_authorities: std::mem::take(&mut self.denied.authorities),
+            ..BeginEpoch::default()
         };
-        self.replay.demand(command::Body::BeginEpoch(body))?;
+        self.replay.begin_epoch(body)?;
         Ok(self)
     }
 
@@ -259,8 +201,6 @@ impl NewEpoch {
             replay,
             server,
             known_until,
-            repeated,
-            by_hand,
             ..
         } = self;
         let state = replay.state;
@@ -284,43 +224,10 @@ impl NewEpoch {
             known_until,
             entries: state.entry_count(),
             agents: state.agent_records().len(),
-            replayed_denial_count: repeated,
-            manual_denials: by_hand,
+            replayed_denial_count: replay.replayed_count,
+            manual_denials: replay.manual_denials,
             pin,
         })
-    }
-}
-
-impl OfflineReplay {
-    /// Replays the denials. Returns how many took effect or will when the epoch starts.
-    fn repeat(
-        &mut self,
-        lost: &[LostDenial],
-        denied: &mut PendingDenials,
-        by_hand: &mut Vec<LostDenial>,
-    ) -> usize {
-        let mut repeated = 0_usize;
-        for denial in lost {
-            let is_repeated = match denied.replay_step(denial, &self.state, self.now) {
-                DenialReplayStep::Command(body) => {
-                    self.apply(body).refusal() == Refusal::Unspecified
-                }
-                DenialReplayStep::Deferred => true,
-                DenialReplayStep::NothingToReplay => false,
-                DenialReplayStep::NeedsOperator(body) => {
-                    if let Some(body) = body {
-                        self.apply(body);
-                    }
-                    by_hand.push(denial.clone());
-                    false
-                }
-            };
-            repeated = repeated.saturating_add(is_repeated.into());
-        }
-        for body in denied.entry_deletion_commands() {
-            self.apply(body);
-        }
-        repeated
     }
 }
 

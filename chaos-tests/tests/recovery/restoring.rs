@@ -21,6 +21,7 @@ use serde_json::Value;
 use chaos_tests::real_processes::setup_folder::SetupFolder;
 
 mod repeated;
+mod withdrawn;
 
 /// SVIDs that an agent renews within seconds.
 const SHORT: &str = "20s";

@@ -4,6 +4,7 @@ mod create;
 mod entries;
 mod keygen;
 mod lost_denials;
+mod manual_steps;
 mod open_backup;
 mod passphrase;
 mod restore;
@@ -14,7 +15,8 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use self::entries::EntriesArgs;
-pub use self::lost_denials::{LostDenialsArgs, manual_steps};
+pub use self::lost_denials::LostDenialsArgs;
+pub use self::manual_steps::{ManualDenial, manual_steps};
 pub use self::open_backup::parse_pin;
 use self::open_backup::{BackupFileArgs, print_verified};
 use self::passphrase::NewPassphraseArgs;

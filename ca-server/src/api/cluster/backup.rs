@@ -18,11 +18,13 @@ use tonic::Status;
 use crate::authority::log_key::{LogKeyError, generate_log_key};
 use crate::backup::age::AgeRecipient;
 use crate::backup::create::{BackupSource, CreateBackupError};
+use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::restore::denials::{
-    DenialKind, DenialReplayStep, LostDenial, PendingDenials, has_entry,
+    DenialKind, DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome, has_entry,
 };
+use crate::restore::replay::Replay;
 use crate::state::State;
 
 /// Maximum number of denials that one request can replay.
@@ -73,6 +75,33 @@ impl From<LogKeyError> for ApiError {
     }
 }
 
+fn check_denial_count(request: &wire::ConfirmRestoreRequest) -> Result<(), ApiError> {
+    if request.denials.len() > DENIALS_MAX {
+        return Err(ApiError::TooLarge {
+            item_name: "the list of denials",
+            limit: DENIALS_MAX,
+        });
+    }
+    Ok(())
+}
+
+/// Replays the denials on a copy of the state.
+pub async fn preview_restore(
+    guard: &RequestGuard,
+    caller: &Caller,
+    request: wire::ConfirmRestoreRequest,
+) -> Result<wire::ConfirmRestoreResponse, ApiError> {
+    check_denial_count(&request)?;
+    let denials: Vec<_> = request.denials.into_iter().map(LostDenial::from).collect();
+    let state = guard.read_with_query_slot(caller, State::clone).await;
+    let replay = Replay::in_current_format(state, &denials, guard.host.clock.now());
+    Ok(wire::ConfirmRestoreResponse {
+        epoch: replay.state.epoch().saturating_add(1),
+        applied_denials: replay.replayed_count as u64,
+        by_hand: replay.manual_denials.into_iter().map(Into::into).collect(),
+    })
+}
+
 /// Starts a new epoch in a running cluster whose data was deliberately restored from an older copy.
 pub async fn confirm_restore(
     guard: &RequestGuard,
@@ -80,12 +109,7 @@ pub async fn confirm_restore(
     actor: Actor,
     request: &wire::ConfirmRestoreRequest,
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
-    if request.denials.len() > DENIALS_MAX {
-        return Err(ApiError::TooLarge {
-            item_name: "the list of denials",
-            limit: DENIALS_MAX,
-        });
-    }
+    check_denial_count(request)?;
     let Some(hold) = guard.consensus.read(|state| state.issuance_hold().cloned()) else {
         return Err(ApiError::Refused {
             kind: Refusal::Conflict,
@@ -98,16 +122,14 @@ pub async fn confirm_restore(
     let mut denied = PendingDenials::default();
     let (applied_denials, by_hand) = repeat(guard, &actor, &request.denials, &mut denied).await?;
     let (log_key, log_key_record, epoch) = create_next_log_key(guard, keyring)?;
-    let body = BeginEpoch {
+    let body = denied.add_to(BeginEpoch {
         epoch,
         ground: "confirmed".to_owned(),
         known_until_ms: hold.since_ms,
         log_key: Some(log_key),
         log_key_record: Some(log_key_record),
-        denied_agents: denied.agents,
-        revoked_authorities: denied.authorities,
         ..BeginEpoch::default()
-    };
+    });
     guard
         .propose(actor, command::Body::BeginEpoch(body), None)
         .await?;
@@ -158,25 +180,29 @@ async fn repeat(
         let step = guard
             .consensus
             .read(|state| denied.replay_step(&denial, state, now));
+        let mut remedy = Remedy::Unspecified;
         let outcome = match step {
             DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
             DenialReplayStep::Deferred if denial.kind() == Some(DenialKind::EntryDeletions) => {
                 deletions.push(one);
                 continue;
             }
-            DenialReplayStep::Deferred => DenialOutcome::Applied,
-            DenialReplayStep::NothingToReplay => DenialOutcome::NotNeeded,
-            DenialReplayStep::NeedsOperator(body) => {
-                if let Some(body) = body {
-                    propose_denial(guard, actor, body).await?;
+            DenialReplayStep::Deferred => ReplayOutcome::Applied,
+            DenialReplayStep::NothingToReplay => ReplayOutcome::NotNeeded,
+            DenialReplayStep::NeedsOperator(attempts) => {
+                for (attempt, body) in attempts {
+                    if propose_denial(guard, actor, body).await? == ReplayOutcome::Applied {
+                        remedy = attempt;
+                        break;
+                    }
                 }
-                DenialOutcome::LeftToOperator
+                ReplayOutcome::Refused
             }
         };
         match outcome {
-            DenialOutcome::Applied => applied = applied.saturating_add(1),
-            DenialOutcome::NotNeeded => {}
-            DenialOutcome::LeftToOperator => by_hand.push(one.clone()),
+            ReplayOutcome::Applied => applied = applied.saturating_add(1),
+            ReplayOutcome::NotNeeded => {}
+            ReplayOutcome::Refused => by_hand.push(denial.to_report(remedy).into()),
         }
     }
     for body in denied.entry_deletion_commands() {
@@ -194,30 +220,14 @@ async fn repeat(
     Ok((applied, by_hand))
 }
 
-enum DenialOutcome {
-    Applied,
-    /// The state does not contain the target of the denial.
-    NotNeeded,
-    LeftToOperator,
-}
-
 async fn propose_denial(
     guard: &RequestGuard,
     actor: &Actor,
     body: command::Body,
-) -> Result<DenialOutcome, ApiError> {
+) -> Result<ReplayOutcome, ApiError> {
     match guard.propose(actor.clone(), body, None).await {
-        Ok(_) => Ok(DenialOutcome::Applied),
-        // The denial is still needed, so it must not be dropped silently.
-        Err(ApiError::Refused {
-            kind:
-                Refusal::ApprovalNeeded
-                | Refusal::OutOfRole
-                | Refusal::NotAuthorized
-                | Refusal::LastAdmin,
-            ..
-        }) => Ok(DenialOutcome::LeftToOperator),
-        Err(ApiError::Refused { .. }) => Ok(DenialOutcome::NotNeeded),
+        Ok(applied) => Ok(ReplayOutcome::from(&applied.result)),
+        Err(ApiError::Refused { kind, .. }) => Ok(kind.into()),
         Err(error) => Err(error),
     }
 }

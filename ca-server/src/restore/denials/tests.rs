@@ -1,133 +1,37 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use mintmark_audit::document::LeafDocument;
 use mintmark_proto::mintmark::exchange::v1::TokenPlatform;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
-    Command, CreateApiKey, CreateSecret, PutFederation, PutTokenIssuer, PutVaultRecord, Refusal,
-    RemoveServer, RotateApiKey, UpdateSecret,
+    CreateApiKey, CreateSecret, PutFederation, PutTokenIssuer, PutVaultRecord, RemoveServer,
+    RotateApiKey, UpdateSecret,
 };
 use mintmark_proto::mintmark::secrets::v1::Secret;
 use mintmark_proto::mintmark::state::v1::{ApiKey, BundleEndpoint, KeyedSecret, Role, VaultRecord};
 
 use super::*;
 use crate::restore::log_copy;
+use crate::restore::replay::Replay;
 use crate::state::testing::*;
+use crate::state::{AfterRestore, after_restore, every_command};
 
-/// The actions of the leaves by which a command takes something away from somebody. A new command has to be added
-/// here, and if it takes anything away, to [`DenialKind::of_action`] and [`PendingDenials::replay_step`].
-#[expect(clippy::too_many_lines, reason = "a line for each command")]
-fn takes_away(body: &Body) -> &'static [&'static str] {
-    match body {
-        Body::BanAgent(_) => &["agent.ban"],
-        Body::EvictAgent(_) => &["agent.evict"],
-        Body::DeleteEntries(_) => &["entry.delete"],
-        Body::UpdateEntries(_) => &["entry.update"],
-        Body::TaintAuthority(_) => &["authority.taint"],
-        Body::RevokeAuthority(_) => &["authority.revoke"],
-        Body::PutGrant(_) => &["grant.update"],
-        Body::EndGrant(_) => &["grant.end"],
-        Body::SetOperatorState(_) => &["operator.suspend"],
-        Body::WithholdAccess(_) => &["operator.withhold"],
-        Body::ConfirmGrant(_) => &["grant.update"],
-        Body::EraseOperatorName(_) => &["operator.erase-name"],
-        Body::RotateApiKey(_) => &["key.rotate"],
-        Body::RevokeApiKey(_) => &["key.revoke"],
-        Body::RemoveServer(_) => &["server.remove", "server.compromise"],
-        Body::ReplaceTrustDomainKey(_) => &["trust-domain-key.prepare"],
-        Body::ChangeSettings(_) => &["settings.change"],
-        Body::ChangeWitnesses(_) => &["witnesses.change"],
-        Body::ChangeApprovalRule(_) => &["approvals.change"],
-        Body::ChangePolicy(_) => &["policy.change"],
-        Body::WithdrawAuthenticator(_) => &["authenticator.withdraw"],
-        Body::PutTokenIssuer(_) => &["issuer.update"],
-        Body::RemoveTokenIssuer(_) => &["issuer.remove"],
-        Body::UpdateSecret(_) => &["secret.rotate"],
-        Body::DeleteSecret(_) => &["secret.delete"],
-        Body::ChangeSecretAccess(_) => &["secret.withdraw"],
-        Body::PutFederation(_) => &["federation.update"],
-        Body::RemoveFederation(_) => &["federation.remove"],
-        // These give something, or are about the cluster's own work. Sessions with their delegations, requests and join tokens
-        // end with every epoch, and authorities and data keys are replaced.
-        Body::InitializeCluster(_)
-        | Body::CreateEntries(_)
-        | Body::CreateJoinToken(_)
-        | Body::AttestNode(_)
-        | Body::RecordResume(_)
-        | Body::IssueBatch(_)
-        | Body::PrepareAuthority(_)
-        | Body::AppendAuthorities(_)
-        | Body::ProveAuthority(_)
-        | Body::PublishAuthority(_)
-        | Body::ActivateAuthority(_)
-        | Body::RetireAuthority(_)
-        | Body::AcknowledgeBundle(_)
-        | Body::AdmitServer(_)
-        | Body::ForgetServer(_)
-        | Body::WrapDataKey(_)
-        | Body::PutVaultRecord(_)
-        | Body::SignCheckpoint(_)
-        | Body::RecordDenial(_)
-        | Body::PruneExpired(_)
-        | Body::RaiseFormat(_)
-        | Body::BeginEpoch(_)
-        | Body::HoldIssuing(_)
-        | Body::AdoptAgent(_)
-        | Body::AdoptAuthorities(_)
-        | Body::NoteBackup(_)
-        | Body::ReplaceAuthorities(_)
-        | Body::ControlReplacement(_)
-        | Body::ReplaceDataKey(_)
-        | Body::ResealVaultRecords(_)
-        | Body::DropDataKeys(_)
-        | Body::ConfirmTrustDomainKey(_)
-        | Body::PutOperator(_)
-        | Body::EnableGovernance(_)
-        | Body::RecordCosignatures(_)
-        | Body::CreateApiKey(_)
-        | Body::EndSession(_)
-        | Body::ExchangeToken(_)
-        | Body::CreateDelegation(_)
-        | Body::EndDelegation(_)
-        | Body::CreateSecret(_)
-        | Body::ReleaseSecret(_)
-        | Body::RecordSocketUse(_)
-        | Body::OpenRequest(_)
-        | Body::ApproveAction(_)
-        | Body::DenyAction(_)
-        | Body::AllowOnce(_)
-        | Body::AddAuthenticator(_)
-        | Body::RecordReport(_)
-        | Body::OpenIncident(_)
-        | Body::ChangeIncident(_)
-        | Body::RecordFindings(_) => &[],
-        // After a restore, every endpoint is asked at once.
-        Body::RecordBundleFetch(_) => &[],
+mod changed_objects;
+
+fn takes_away(body: &Body) -> &'static [Withdrawal] {
+    match after_restore(body) {
+        AfterRestore::Replayed(withdrawals) => withdrawals,
+        AfterRestore::TakesNothingAway | AfterRestore::EndsWithEpoch => &[],
     }
-}
-
-/// Every command there is, without content.
-fn commands() -> impl Iterator<Item = Body> {
-    let fields = 1_u32..2_048;
-    fields.filter_map(|field| {
-        // A field of this number that holds an empty message.
-        let mut bytes = Vec::new();
-        prost::encoding::encode_varint(u64::from(field << 3 | 2), &mut bytes);
-        bytes.push(0);
-        Command::decode(bytes.as_slice()).ok()?.body
-    })
 }
 
 #[test]
-fn whatever_a_command_takes_away_has_a_kind() {
-    let actions = commands().flat_map(|body| takes_away(&body).iter());
-    let actions: Vec<_> = actions.collect();
-    assert!(actions.len() > 15, "{actions:?}");
-    for action in actions {
-        assert!(DenialKind::of_action(action).is_some(), "{action}");
-    }
+fn a_restore_replays_exactly_the_withdrawals_that_commands_declare() {
+    let declared = every_command().into_iter();
+    let declared: BTreeSet<_> = declared.flat_map(|body| takes_away(&body)).collect();
+    assert_eq!(declared, Withdrawal::ALL.iter().collect());
 }
 
 #[test]
@@ -148,7 +52,10 @@ fn whatever_role_security_may_do_is_repeated() {
             Body::OpenRequest(_) | Body::ApproveAction(_) | Body::DenyAction(_)
         )
     };
-    for body in commands().filter(|body| !is_of_request(body)) {
+    for body in every_command()
+        .into_iter()
+        .filter(|body| !is_of_request(body))
+    {
         let body = match body {
             Body::SetOperatorState(_) => set_suspended(8, true),
             // These only write something down.
@@ -167,9 +74,8 @@ fn whatever_role_security_may_do_is_repeated() {
     assert!(withdrawing >= 6, "{withdrawing}");
 }
 
-/// A cluster that lost what was done to it after `old`, and then learned of it from a copy of the log. Returns what is left
-/// to people.
-fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) {
+/// Restores `old` with a copy of the audit log of `now`. Returns the result and what is left to an operator.
+fn restore(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<LostDenial>) {
     let documents = (0..).zip(&now.leaves).map(|(index, leaf)| {
         let document = LeafDocument::decode(index, leaf).unwrap();
         serde_json::to_string(&document).unwrap()
@@ -177,29 +83,26 @@ fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) 
     let log = documents.collect::<Vec<_>>().join("\n");
     let known = old.state.audit_size();
     let told = log_copy::read_log_copy(log.as_bytes(), known, &BTreeMap::new()).unwrap();
-    let (mut cluster, mut denied, mut by_hand) =
-        (old.clone(), PendingDenials::default(), Vec::new());
-    cluster.now = now.now;
-    for denial in told.denials(|_, _| true).unwrap() {
-        // As `cluster confirm-restore` sends it.
-        let denial = LostDenial::from(wire::LostDenial::from(denial));
-        match denied.replay_step(&denial, &cluster.state, cluster.timestamp()) {
-            DenialReplayStep::Command(body) => {
-                cluster.accept(local_actor(), body);
-            }
-            DenialReplayStep::Deferred | DenialReplayStep::NothingToReplay => {}
-            DenialReplayStep::NeedsOperator(body) => {
-                if let Some(body) = body {
-                    cluster.accept(local_actor(), body);
-                }
-                by_hand.push(denial.action);
-            }
-        }
-    }
-    for body in denied.entry_deletion_commands().collect::<Vec<_>>() {
-        cluster.accept(local_actor(), body);
-    }
-    (cluster, by_hand)
+    // As `cluster confirm-restore` sends them.
+    let denials = told.denials(|_, _| true).unwrap().into_iter();
+    let denials: Vec<_> = denials
+        .map(|denial| LostDenial::from(wire::LostDenial::from(denial)))
+        .collect();
+    let mut replay =
+        Replay::in_newest_format(old.state.clone(), &denials, now.timestamp()).unwrap();
+    replay.begin_epoch(next_epoch(&replay.state)).unwrap();
+    let mut cluster = old.clone();
+    cluster.now = now.now + 1;
+    cluster.index = replay.state.position().index;
+    cluster.state = replay.state;
+    cluster.leaves.extend(replay.leaves);
+    (cluster, replay.manual_denials)
+}
+
+/// Like `restore`, with only the actions of what is left to an operator.
+fn restored(old: &TestCluster, now: &TestCluster) -> (TestCluster, Vec<String>) {
+    let (cluster, manual) = restore(old, now);
+    (cluster, manual.into_iter().map(|one| one.action).collect())
 }
 
 #[test]
@@ -379,7 +282,7 @@ fn api_keys_that_were_revoked_or_got_a_new_secret_open_nothing_after_a_restore()
 fn grants_that_were_ended_or_cut_short_are_so_after_a_restore() {
     let mut old = TestCluster::with_governance();
     let (who, role) = (["group:a"], Role::Tenant);
-    for byte in 1..=5 {
+    for byte in 1..=6 {
         old.accept(local_actor(), put_grant(grant(byte, &who, role, "/acme")));
     }
     let mut now = old.clone();
@@ -389,7 +292,9 @@ fn grants_that_were_ended_or_cut_short_are_so_after_a_restore() {
     shorter.until_ms = end;
     let narrower = grant(3, &who, role, "/acme/web");
     let of_others = grant(4, &["group:b"], role, "/acme");
-    for changed in [shorter, narrower, of_others] {
+    now.accept(local_actor(), end_grant(6));
+    let recreated = grant(6, &["group:b"], role, "/acme");
+    for changed in [shorter, narrower, of_others, recreated] {
         now.accept(local_actor(), put_grant(changed));
     }
     let (restored, _) = restored(&old, &now);
@@ -399,6 +304,7 @@ fn grants_that_were_ended_or_cut_short_are_so_after_a_restore() {
     assert_eq!(grant(3).unwrap().scope.as_str(), "/acme/web");
     assert_eq!(grant(4), None, "nobody can tell who still has it");
     assert!(grant(5).is_some());
+    assert_eq!(grant(6), None, "it was ended, and its ID was reused");
 }
 
 #[test]
@@ -491,51 +397,6 @@ fn federations_that_were_ended_or_changed_are_over_after_a_restore() {
         let by_file = federate(name, first, Condition::NeverKnown);
         restored.refuse(server_actor(1), by_file, Refusal::Conflict);
     }
-}
-
-#[test]
-fn an_entry_that_was_changed_gives_no_more_than_before_and_after() {
-    let mut old = TestCluster::with_governance();
-    let mut admin = entry("a", "/spire/agent/test/a", "/ops", &["unix:uid:0"]);
-    admin.admin = true;
-    old.create(admin.clone());
-    old.create(entry("b", "/spire/agent/test/a", "/web", &["unix:uid:1"]));
-    let mut now = old.clone();
-    admin.admin = false;
-    let updates = vec![Update {
-        entry: Some(admin),
-        expected_revision: 0,
-    }];
-    now.accept(
-        local_actor(),
-        Body::UpdateEntries(UpdateEntries { updates }),
-    );
-    let (restored, by_hand) = restored(&old, &now);
-    let found = |id: &str| {
-        restored
-            .state
-            .entry(&EntryId::parse(id).unwrap())
-            .unwrap()
-            .clone()
-    };
-    assert!(!found("a").admin);
-    assert_eq!(by_hand, ["entry.update"]);
-    let denial = LostDenial {
-        action: "entry.update".into(),
-        subject: "b".into(),
-        selectors: vec!["unix:uid:2".into()],
-        ..LostDenial::default()
-    };
-    let step =
-        PendingDenials::default().replay_step(&denial, &restored.state, restored.timestamp());
-    let DenialReplayStep::NeedsOperator(Some(Body::UpdateEntries(body))) = step else {
-        panic!("{step:?}");
-    };
-    let changed = body.updates.first().and_then(|update| update.entry.clone());
-    assert_eq!(
-        changed.unwrap().selectors,
-        selectors(&["unix:uid:1", "unix:uid:2"])
-    );
 }
 
 #[test]

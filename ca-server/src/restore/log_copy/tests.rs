@@ -180,7 +180,12 @@ fn a_denial_that_names_nobody_is_refused_unless_its_kind_is_left_out() {
     // Nobody needs to know who got what.
     let harmless = [
         line(0, "x509.issue", "hidden:0a"),
-        line(1, "entry.update", ""),
+        line(1, "entry.create", ""),
     ];
     assert!(denied(&harmless).is_empty());
+    // The entry may have been moved.
+    assert!(matches!(
+        of("entry.update", ""),
+        LogCopyError::ErasedLeaf { leaf: 0, .. }
+    ));
 }

@@ -5,12 +5,16 @@ use std::path::PathBuf;
 
 use ca_server::restore::denials::{DenialKind, LostDenial};
 use ca_server::restore::log_copy::{self, KnownLeaf, LogCopyError, LostPeriod};
+use ca_server::restore::replay::Replay;
+use ca_server::state::State;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use mintmark_identity::clock::Timestamp;
 use serde::Serialize;
 use tonic::transport::Channel;
 
+use super::manual_steps::{ManualDenial, manual_steps};
+use super::restore::restore_failure;
 use super::server_leaves::ServerLeafReader;
 use crate::command::audit::DateOrAge;
 use crate::context::Context;
@@ -28,7 +32,7 @@ pub struct LostDenialsArgs {
     /// Limit --skip to changes made at or after this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", requires = "skip")]
     since: Option<DateOrAge>,
-    /// Show how many changes of each kind would be reapplied, without changing anything.
+    /// Show what would be reapplied and what would be withdrawn, without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -60,6 +64,9 @@ struct DenialGroup {
     last: Option<String>,
     /// `yes`, `no` or `by hand`.
     applied: &'static str,
+    /// Those that cannot be reapplied exactly.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    by_hand: Vec<ManualDenial>,
 }
 
 impl TableRow for DenialGroup {
@@ -92,6 +99,7 @@ fn groups(denials: &[LostDenial], applied: &'static str) -> Vec<DenialGroup> {
             } else {
                 applied
             },
+            by_hand: Vec::new(),
         })
     };
     DenialKind::ALL.into_iter().filter_map(of).collect()
@@ -158,10 +166,36 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Summarizes the denials in the copy by kind. Without a copy, shows what will happen to the cluster's API keys.
+    /// Returns the denials in the copy that are not skipped.
+    pub fn selected_denials(
+        &self,
+        lost_period: Option<&LostPeriod>,
+        context: &Context,
+    ) -> Result<Vec<LostDenial>, Failure> {
+        let denials = lost_period.map(|told| told.denials(self.wants(context.now())));
+        Ok(denials.transpose()?.unwrap_or_default())
+    }
+
+    /// Prints the result of a dry run, for which the denials are replayed on a copy of the state.
+    pub fn print_dry_run(
+        &self,
+        lost_period: Option<&LostPeriod>,
+        state: &State,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        let denials = self.selected_denials(lost_period, context)?;
+        let replay = Replay::in_newest_format(state.clone(), &denials, context.now());
+        let replay = replay.map_err(|error| restore_failure(&error))?;
+        let keys = state.api_keys().count();
+        self.print_summary(lost_period, &replay.manual_denials, keys, context)
+    }
+
+    /// Summarizes the denials in the copy by kind, and lists those in `manual`. Without a copy, shows what will happen to the
+    /// cluster's API keys.
     pub fn print_summary(
         &self,
         lost_period: Option<&LostPeriod>,
+        manual: &[LostDenial],
         api_key_count: usize,
         context: &Context,
     ) -> Result<(), Failure> {
@@ -170,10 +204,18 @@ impl LostDenialsArgs {
         };
         let wants = self.wants(context.now());
         let mut rows = groups(&told.denials(&wants)?, YES);
+        for row in &mut rows {
+            let is_of_row = |one: &&LostDenial| one.kind().map(DenialKind::name) == Some(row.kind);
+            row.by_hand = manual.iter().filter(is_of_row).map(Into::into).collect();
+        }
         // An unreadable denial does not matter if its kind is skipped.
         let skipped = told.denials(|kind, at| !wants(kind, at));
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
-        context.output.print_list(&rows, "denials after that")
+        context.output.print_list(&rows, "denials after that")?;
+        for step in manual_steps(manual) {
+            print_note(&format!("by hand, after the restore: {step}"));
+        }
+        Ok(())
     }
 
     fn print_summary_without_copy(
@@ -198,6 +240,7 @@ impl LostDenialsArgs {
                 first: None,
                 last: None,
                 applied: if keeps_keys { "no" } else { YES },
+                by_hand: Vec::new(),
             });
         }
         context.output.print_list(&rows, "API keys to revoke")
@@ -267,88 +310,6 @@ impl From<LogCopyError> for Failure {
                 "name a copy that shows SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o json`, or leave out its kind with --skip",
             ),
             _ => failure.with_next_step("name a later copy, or accept the loss with --accept-lost-denials"),
-        }
-    }
-}
-
-/// Lists the manual steps for denials that the log records in too little detail, one line per action.
-pub fn manual_steps(denials: &[LostDenial]) -> Vec<String> {
-    let mut by_action = BTreeMap::<&str, Vec<&str>>::new();
-    for denial in denials {
-        let subjects = by_action.entry(&denial.action).or_default();
-        subjects.push(&denial.subject);
-    }
-    let advice = |(action, subjects): (&str, Vec<&str>)| {
-        let named = subjects.join(", ");
-        match action {
-            "entry.update" => format!(
-                "{} entries were changed after the copy and have their old version again. Apply your files with \
-                 `mintmark entry apply`, or look at them: {named}",
-                subjects.len()
-            ),
-            "operator.suspend" => format!(
-                "suspended after their first sign-in, which is lost: {named}. They can sign in again; \
-                 suspend them then, or end their grants"
-            ),
-            "settings.change" => "settings of the cluster were changed after the copy: check \
-                 `mintmark cluster settings`".to_owned(),
-            "witnesses.change" => "the witnesses were changed after the copy: check `mintmark cluster witnesses`"
-                .to_owned(),
-            "federation.update" => format!(
-                "changed after the copy: the federation with {named}. It is ended until somebody there runs \
-                 `mintmark federation invite`, and you paste the line that it prints"
-            ),
-            "server.remove" => format!(
-                "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
-            ),
-            "approvals.change" => "the rule for approvals was changed after the copy: check \
-                 `mintmark governance approvals`".to_owned(),
-            "policy.change" => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
-            "issuer.update" => format!(
-                "changed after the copy, and removed until you add them again with `mintmark issuer add`: {named}"
-            ),
-            "secret.rotate" => format!(
-                "given a new value after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
-            ),
-            "operator.withhold" => format!(
-                "kept out by a detection rule, and let in again: {named}. Use `mintmark operator suspend` to keep them out"
-            ),
-            "server.compromise" | "trust-domain-key.prepare" => {
-                "somebody outside may have the trust-domain key, which was replaced after the copy: follow \
-                 docs/runbooks/compromise.md"
-                    .to_owned()
-            }
-            _ => format!("{action} could not be repeated for {named}; do it again on a server"),
-        }
-    };
-    by_action.into_iter().map(advice).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_lost_change_of_the_trust_domain_key_is_called_a_compromise() {
-        let cases = [
-            ("server.compromise", "compromise.md"),
-            ("trust-domain-key.prepare", "compromise.md"),
-            ("approvals.change", "`mintmark governance approvals`"),
-            ("policy.change", "`mintmark policy show`"),
-            ("issuer.update", "`mintmark issuer add`: it"),
-            ("secret.rotate", "`mintmark secret put`: it"),
-            ("operator.withhold", "`mintmark operator suspend`"),
-            ("grant.end", "grant.end could not be repeated for it"),
-        ];
-        for (action, advice) in cases {
-            let denial = LostDenial {
-                action: action.to_owned(),
-                subject: "it".to_owned(),
-                ..LostDenial::default()
-            };
-            let steps = manual_steps(&[denial]).concat();
-            assert!(steps.contains(advice), "{steps}");
-            assert_eq!(steps.contains("compromise"), advice.contains("compromise"));
         }
     }
 }

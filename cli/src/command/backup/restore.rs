@@ -14,6 +14,7 @@ use mintmark_identity::statement::TrustDomainKeyPin;
 use super::lost_denials::LostDenialsArgs;
 use super::open_backup::BackupFileArgs;
 use crate::command::cluster::print_report;
+use crate::command::federation::partners::restore_notice;
 use crate::context::Context;
 use crate::failure::{Exit, Failure};
 use crate::output::print_note;
@@ -55,11 +56,14 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         let checked = check_no_server_runs(context, state, &config, *pin, None).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
-    warn_of_later_authority(state, told.as_ref());
+    let is_superseded = warn_of_later_authority(state, told.as_ref());
+    if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
+        print_note(&notice);
+    }
     // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
     // point.
     if lost.is_dry_run() {
-        return lost.print_summary(told.as_ref(), api_key_ids(state).len(), context);
+        return lost.print_dry_run(told.as_ref(), state, context);
     }
     let denials = lost.denials_to_repeat(
         told.as_ref(),
@@ -114,16 +118,18 @@ fn check_origin(
         )))
 }
 
-/// Warns if agents may hold SVIDs that the restored cluster cannot verify.
-fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) {
+/// Warns if agents may hold SVIDs that the restored cluster cannot verify, and returns true if so.
+fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) -> bool {
     let later = lost_period.and_then(|told| told.last_activated_authority.as_ref());
-    if let Some(later) = later.filter(|later| state.authority(&later.id).is_none()) {
+    let later = later.filter(|later| state.authority(&later.id).is_none());
+    if let Some(later) = later {
         print_note(&format!(
             "the backup is older than authority {}, which has signed since {}. The restored server accepts what it \
              signed once an agent has told it about the authority",
             later.id, later.at
         ));
     }
+    later.is_some()
 }
 
 pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {

@@ -1,4 +1,4 @@
-//! Going on from less than the cluster once had.
+//! Recovers a cluster after losing servers or data.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,8 +17,8 @@ use tonic::transport::Channel;
 
 use crate::approvals::send_with_approval;
 use crate::command::backup::{
-    LostDenialsArgs, api_key_ids, check_no_server_runs, load_stopped_server_config, manual_steps,
-    restore_failure,
+    LostDenialsArgs, ManualDenial, api_key_ids, check_no_server_runs, load_stopped_server_config,
+    manual_steps, restore_failure,
 };
 use crate::connect::send_request;
 use crate::context::Context;
@@ -51,7 +51,7 @@ pub async fn recover(args: RecoverArgs, context: &Context) -> Result<(), Failure
     }
 }
 
-/// Nothing is reported of a dry run, which has shown its own table.
+/// Returns no report for a dry run, which prints its own table.
 async fn from_survivor(
     args: &RecoverArgs,
     config: &Config,
@@ -67,7 +67,7 @@ async fn from_survivor(
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
     if lost.is_dry_run() {
-        lost.print_summary(told.as_ref(), api_key_ids(state).len(), context)?;
+        lost.print_dry_run(told.as_ref(), state, context)?;
         return Ok(None);
     }
     let denials = lost.denials_to_repeat(
@@ -90,22 +90,11 @@ struct ConfirmedDocument {
     by_hand: Vec<ManualDenial>,
 }
 
-/// A denial that a person has to repeat.
-#[derive(Serialize)]
-struct ManualDenial {
-    action: String,
-    subject: String,
-}
-
 fn by_hand(denials: &[LostDenial]) -> Vec<ManualDenial> {
-    let left = denials.iter().map(|denial| ManualDenial {
-        action: denial.action.clone(),
-        subject: denial.subject.clone(),
-    });
-    left.collect()
+    denials.iter().map(Into::into).collect()
 }
 
-/// The lines about them that people read.
+/// Formats the manual steps as output fields.
 fn by_hand_fields(denials: &[LostDenial]) -> impl Iterator<Item = (&'static str, String)> {
     manual_steps(denials)
         .into_iter()
@@ -133,7 +122,9 @@ pub async fn confirm_restore(
         None => keys_at(channel).await?,
     };
     if lost_denials_args.is_dry_run() {
-        return lost_denials_args.print_summary(told.as_ref(), keys.len(), context);
+        let denials = lost_denials_args.selected_denials(told.as_ref(), context)?;
+        let manual = preview(client, denials).await?;
+        return lost_denials_args.print_summary(told.as_ref(), &manual, keys.len(), context);
     }
     let since = Timestamp::from_unix_millis(since);
     let denials = lost_denials_args.denials_to_repeat(told.as_ref(), since, keys, context)?;
@@ -162,6 +153,21 @@ pub async fn confirm_restore(
     context.output.print_item(&document, &fields)
 }
 
+/// Asks the server which denials it could not replay exactly. A server of release 0.3 cannot tell.
+async fn preview(
+    client: &mut ClusterClient<Channel>,
+    denials: Vec<LostDenial>,
+) -> Result<Vec<LostDenial>, Failure> {
+    let denials = denials.into_iter().map(Into::into).collect();
+    let asked = client.preview_restore(wire::ConfirmRestoreRequest { denials });
+    let by_hand = match asked.await {
+        Ok(response) => response.into_inner().by_hand,
+        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+        Err(status) => return Err(Failure::from_status("preview the restore", &status)),
+    };
+    Ok(by_hand.into_iter().map(LostDenial::from).collect())
+}
+
 /// The API keys that a running cluster has.
 async fn keys_at(server: Channel) -> Result<Vec<String>, Failure> {
     let mut client = SignInClient::new(server);
@@ -183,7 +189,7 @@ struct ReportDocument {
     by_hand: Vec<ManualDenial>,
 }
 
-/// What came of a restore, and what is left to do.
+/// Prints the result of a restore and the remaining steps.
 pub fn print_restore_report(
     report: &RestoreReport,
     config: &std::path::Path,

@@ -1,0 +1,70 @@
+//! Replays changes to federations, including those that the partner made to its own bundle.
+//!
+//! The log does not contain the new bundle, and the old one may include a revoked key. Only the authorities that the last
+//! event still lists are kept. Logs before format 7 list none.
+
+use mintmark_identity::bundle::Bundle;
+use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{PutFederation, RemoveFederation};
+use sha2::{Digest as _, Sha256};
+
+use super::{DenialReplayStep, LostDenial, Remedy};
+use crate::state::{FederatedTrustDomain, State, with_authorities_among};
+
+/// Removes a federation even if the state does not know it, so that a configuration file cannot recreate it.
+pub(super) fn ended_federation(subject: &str) -> Body {
+    Body::RemoveFederation(RemoveFederation {
+        trust_domain: subject.to_owned(),
+        even_unknown: true,
+        ..RemoveFederation::default()
+    })
+}
+
+pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
+    let domain = TrustDomain::parse(&denial.subject).ok();
+    let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
+        return DenialReplayStep::NothingToReplay;
+    };
+    let (record, removal) = (old.record(), ended_federation(&denial.subject));
+    let endpoint = record.endpoint.clone().unwrap_or_default();
+    let mut new = denial.federation.iter();
+    let new = new.find(|new| (&new.url, &new.endpoint_id) == (&endpoint.url, &endpoint.spiffe_id));
+    let Some(new) = new else {
+        return DenialReplayStep::withdraw(Some(removal));
+    };
+    let is_changed = new.bundle_sha256 != Sha256::digest(&record.bundle).as_slice();
+    let Some(bundle) = old.stored_bundle().filter(|_| is_changed) else {
+        return DenialReplayStep::NothingToReplay;
+    };
+    let mut kept = with_authorities_among(bundle, &new.authority_hashes);
+    // Otherwise the bundles in between would count as newer.
+    kept.sequence = kept.sequence.max(Some(new.sequence).filter(|n| *n != 0));
+    if is_useless(old, &kept) {
+        return DenialReplayStep::withdraw(Some(removal));
+    }
+    let narrowing = Body::PutFederation(PutFederation {
+        trust_domain: denial.subject.clone(),
+        bundle: kept.to_document(),
+        managed_by: record.managed_by.clone(),
+        ..PutFederation::default()
+    });
+    if (&kept.x509, &kept.jwt, &kept.wit) == (&bundle.x509, &bundle.jwt, &bundle.wit) {
+        return DenialReplayStep::Command(narrowing);
+    }
+    DenialReplayStep::NeedsOperator(vec![
+        (Remedy::Narrowed, narrowing),
+        (Remedy::Withdrawn, removal),
+    ])
+}
+
+/// Returns true if the remaining authorities cannot authenticate the endpoint, or there is neither an endpoint nor an
+/// authority.
+fn is_useless(federation: &FederatedTrustDomain, kept: &Bundle) -> bool {
+    match federation.endpoint() {
+        None => kept.x509.is_empty() && kept.jwt.is_empty() && kept.wit.is_empty(),
+        Some(_) => {
+            kept.x509.is_empty() && federation.endpoint_domain() == Some(federation.trust_domain())
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Replays changes to the cluster's settings, the approval rule and the site policy.
+//!
+//! What cannot be replayed is locked down for remote operators. The admin socket is exempt from approvals and the policy,
+//! so whoever runs the restore can set them again.
+
+use mintmark_identity::duration::DurationText;
+use mintmark_proto::mintmark::approval::v1::ApprovalRule;
+use mintmark_proto::mintmark::audit::v1::Change;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, ChangePolicy, ChangeSettings};
+use mintmark_proto::mintmark::state::v1::Settings;
+
+use super::{DenialReplayStep, LostDenial, Remedy};
+use crate::state::changes::values_after;
+use crate::state::{APPROVALS_MAX, State};
+
+/// Stands in for a policy whose text is lost.
+pub(crate) const LOCKDOWN_POLICY: &str = r#"package mintmark
+
+deny contains "the policy was lost in a restore: set it again with `mintmark policy set`" if true
+"#;
+
+fn value_after<T: std::str::FromStr>(change: &Change, field: &str) -> Option<T> {
+    values_after(change, field).first()?.parse().ok()
+}
+
+fn change_settings(settings: Settings) -> Body {
+    Body::ChangeSettings(ChangeSettings {
+        expected_revision: settings.revision,
+        settings: Some(settings),
+    })
+}
+
+/// Returns the command that removes the identity provider, if there is one.
+pub(super) fn turn_sign_in_off(state: &State) -> Option<Body> {
+    let mut settings = state.settings()?.clone();
+    settings.provider.take()?;
+    Some(change_settings(settings))
+}
+
+/// Turns sign-in off unless the event shows that the provider did not change, and replays shorter TTLs.
+pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialReplayStep {
+    let (Some(change), Some(old)) = (&denial.change, state.settings()) else {
+        return DenialReplayStep::withdraw(turn_sign_in_off(state));
+    };
+    let mut new = old.clone();
+    let mut changed = change.fields.iter().filter(|one| one.unchanged.is_empty());
+    if changed.any(|one| one.field.starts_with("oidc.")) {
+        new.provider = None;
+    }
+    for (field, seconds) in [
+        ("ttl.x509_svid", &mut new.x509_svid_ttl_seconds),
+        ("ttl.jwt_svid", &mut new.jwt_svid_ttl_seconds),
+        ("ttl.agent_svid", &mut new.agent_svid_ttl_seconds),
+    ] {
+        if let Some(DurationText(ttl)) = value_after(change, field) {
+            *seconds = ttl.as_secs().min(*seconds);
+        }
+    }
+    let attempts = if new == *old {
+        Vec::new()
+    } else if new.provider == old.provider {
+        vec![(Remedy::Narrowed, change_settings(new))]
+    } else {
+        // The shorter TTLs may conflict with other settings of this state.
+        let attempts = [Some(change_settings(new)), turn_sign_in_off(state)];
+        let attempts = attempts.into_iter().flatten();
+        attempts.map(|body| (Remedy::Withdrawn, body)).collect()
+    };
+    DenialReplayStep::NeedsOperator(attempts)
+}
+
+/// Sets the stricter of the two rules. Logs before format 7 lack part of the new rule, so the strictest one is set.
+pub(super) fn changed_approval_rule(denial: &LostDenial, state: &State) -> DenialReplayStep {
+    if denial.subject == "approvals/off" {
+        return DenialReplayStep::LIST_ONLY;
+    }
+    let set = |rule| {
+        Body::ChangeApprovalRule(ChangeApprovalRule {
+            rule: Some(rule),
+            page: String::new(),
+        })
+    };
+    let old = state.approval_rule().copied().unwrap_or_default();
+    let narrowed = denial.change.as_ref().map(|change| {
+        let is_set = |field| !values_after(change, field).is_empty();
+        let approvals = old
+            .approvals
+            .max(value_after(change, "approvals").unwrap_or(0));
+        let delay = value_after(change, "delay_seconds").unwrap_or(0);
+        ApprovalRule {
+            approvals,
+            // A delay lets one operator act alone, so any number of approvals is stricter.
+            delay_seconds: match approvals {
+                0 => old.delay_seconds.max(delay),
+                _ => 0,
+            },
+            forbids_emergencies: old.forbids_emergencies || is_set("forbids_emergencies"),
+            demands_authenticators: old.demands_authenticators || is_set("demands_authenticators"),
+        }
+    });
+    let strictest = ApprovalRule {
+        approvals: APPROVALS_MAX,
+        delay_seconds: 0,
+        forbids_emergencies: true,
+        demands_authenticators: state.approval_page().is_some(),
+    };
+    let narrowed = narrowed.map(|rule| (Remedy::Narrowed, set(rule)));
+    let attempts = narrowed.into_iter();
+    let attempts = attempts.chain([(Remedy::Withdrawn, set(strictest))]);
+    DenialReplayStep::NeedsOperator(attempts.collect())
+}
+
+pub(super) fn changed_policy(subject: &str) -> DenialReplayStep {
+    let text = LOCKDOWN_POLICY.to_owned();
+    let lockdown = Body::ChangePolicy(ChangePolicy { text });
+    DenialReplayStep::withdraw((subject != "policy/none").then_some(lockdown))
+}

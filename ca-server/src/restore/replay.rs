@@ -1,0 +1,132 @@
+//! Replays lost denials on a state that no server runs. A restore does this before it writes the state, and a dry run does
+//! it on a copy.
+//!
+//! Each step is a command that goes through `apply()` and produces its audit event, as if it came from the Raft log.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, BeginEpoch, Command, CommandResult, RaiseFormat, Refusal, actor,
+};
+
+use super::RestoreError;
+use super::denials::{DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome};
+use crate::state::{COMMAND_VERSION, FORMAT_NEWEST, State};
+
+/// A state on which lost denials were replayed.
+#[derive(Debug)]
+pub struct Replay {
+    pub state: State,
+    /// The audit leaves that the replay appended.
+    pub leaves: Vec<Vec<u8>>,
+    /// How many denials took effect, or will when the epoch starts.
+    pub replayed_count: usize,
+    /// The denials that were not replayed exactly, each with its remedy.
+    pub manual_denials: Vec<LostDenial>,
+    pending: PendingDenials,
+    now: Timestamp,
+}
+
+impl Replay {
+    fn new(state: State, now: Timestamp) -> Self {
+        Self {
+            // Command timestamps never decrease, and the state may come from a server whose clock was ahead.
+            now: now.max(state.last_command_time()),
+            state,
+            leaves: Vec::new(),
+            replayed_count: 0,
+            manual_denials: Vec::new(),
+            pending: PendingDenials::default(),
+        }
+    }
+
+    /// Replays the denials for a cluster that continues with a single server. No older build has to understand its state,
+    /// so the format is raised first.
+    ///
+    /// # Errors
+    /// If the format cannot be raised.
+    pub fn in_newest_format(
+        state: State,
+        denials: &[LostDenial],
+        now: Timestamp,
+    ) -> Result<Self, RestoreError> {
+        let mut replay = Self::new(state, now);
+        if replay.state.format_version() < FORMAT_NEWEST {
+            let format = FORMAT_NEWEST;
+            replay.demand(Body::RaiseFormat(RaiseFormat { format }))?;
+        }
+        replay.replay_all(denials);
+        Ok(replay)
+    }
+
+    /// Replays the denials as `cluster confirm-restore` would.
+    #[must_use]
+    pub fn in_current_format(state: State, denials: &[LostDenial], now: Timestamp) -> Self {
+        let mut replay = Self::new(state, now);
+        replay.replay_all(denials);
+        replay
+    }
+
+    /// Starts the new epoch, which applies the deferred denials.
+    ///
+    /// # Errors
+    /// If the command is refused.
+    pub fn begin_epoch(&mut self, epoch: BeginEpoch) -> Result<(), RestoreError> {
+        self.demand(Body::BeginEpoch(self.pending.add_to(epoch)))
+    }
+
+    fn replay_all(&mut self, denials: &[LostDenial]) {
+        for denial in denials {
+            let mut remedy = Remedy::Unspecified;
+            let outcome = match self.pending.replay_step(denial, &self.state, self.now) {
+                DenialReplayStep::Command(body) => ReplayOutcome::from(&self.apply(body)),
+                DenialReplayStep::Deferred => ReplayOutcome::Applied,
+                DenialReplayStep::NothingToReplay => ReplayOutcome::NotNeeded,
+                DenialReplayStep::NeedsOperator(attempts) => {
+                    for (attempt, body) in attempts {
+                        if ReplayOutcome::from(&self.apply(body)) == ReplayOutcome::Applied {
+                            remedy = attempt;
+                            break;
+                        }
+                    }
+                    ReplayOutcome::Refused
+                }
+            };
+            match outcome {
+                ReplayOutcome::Applied => {
+                    self.replayed_count = self.replayed_count.saturating_add(1);
+                }
+                ReplayOutcome::NotNeeded => {}
+                ReplayOutcome::Refused => self.manual_denials.push(denial.to_report(remedy)),
+            }
+        }
+        for body in self.pending.entry_deletion_commands().collect::<Vec<_>>() {
+            self.apply(body);
+        }
+    }
+
+    fn apply(&mut self, body: Body) -> CommandResult {
+        let command = Command {
+            version: COMMAND_VERSION,
+            time_ms: self.now.unix_millis(),
+            actor: Some(Actor {
+                kind: actor::Kind::Local.into(),
+                ..Actor::default()
+            }),
+            body: Some(body),
+            ..Command::default()
+        };
+        let index = self.state.position().index.saturating_add(1);
+        let applied = self.state.apply(index, &command);
+        self.leaves.extend(applied.leaves);
+        applied.result
+    }
+
+    fn demand(&mut self, body: Body) -> Result<(), RestoreError> {
+        let result = self.apply(body);
+        match result.refusal() {
+            Refusal::Unspecified => Ok(()),
+            _ => Err(RestoreError::BeginEpoch(result.detail)),
+        }
+    }
+}

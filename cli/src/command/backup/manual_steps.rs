@@ -1,0 +1,153 @@
+//! Tells the operator what a restore could not reapply exactly, what it did instead, and what to do next.
+
+use std::collections::BTreeMap;
+
+use ca_server::restore::denials::{LostDenial, Remedy};
+use serde::Serialize;
+
+/// A denial that an operator has to follow up.
+#[derive(Serialize)]
+pub struct ManualDenial {
+    action: String,
+    subject: String,
+    /// What happened to the object: `narrowed`, `withdrawn` or `none`.
+    remedy: &'static str,
+}
+
+impl From<&LostDenial> for ManualDenial {
+    fn from(denial: &LostDenial) -> Self {
+        Self {
+            action: denial.action.clone(),
+            subject: denial.subject.clone(),
+            remedy: match denial.remedy {
+                Remedy::Unspecified => "none",
+                Remedy::Narrowed => "narrowed",
+                Remedy::Withdrawn => "withdrawn",
+            },
+        }
+    }
+}
+
+/// Returns one line for each action and remedy.
+pub fn manual_steps(denials: &[LostDenial]) -> Vec<String> {
+    let mut groups = BTreeMap::<(&str, Remedy), Vec<&str>>::new();
+    for denial in denials {
+        let subjects = groups.entry((&denial.action, denial.remedy)).or_default();
+        subjects.push(&denial.subject);
+    }
+    let groups = groups.into_iter();
+    groups
+        .map(|((action, remedy), subjects)| advice(action, remedy, &subjects.join(", ")))
+        .collect()
+}
+
+const TURN_SIGN_IN_ON: &str = "`mintmark cluster settings --oidc-issuer URL --oidc-client-id ID`";
+
+fn advice(action: &str, remedy: Remedy, named: &str) -> String {
+    use Remedy::{Narrowed, Unspecified, Withdrawn};
+    match (action, remedy) {
+        ("entry.update", Withdrawn) => format!(
+            "entries that were moved or changed after the copy are deleted: {named}. Recreate them with \
+             `mintmark entry apply`, and give them their secrets with `mintmark secret allow`"
+        ),
+        ("entry.update", Narrowed) => format!(
+            "entries that were changed after the copy allow only what both versions allow: {named}. Apply your files \
+             with `mintmark entry apply`"
+        ),
+        ("entry.update", Unspecified) => format!(
+            "entries that were changed after the copy have their old version again: {named}. Apply your files with \
+             `mintmark entry apply`"
+        ),
+        ("agent.ban", _) => format!(
+            "banned after the copy, but able to attest again: {named}. When `mintmark agent list` shows one, run \
+             `mintmark agent ban`"
+        ),
+        ("operator.suspend" | "operator.withhold", Withdrawn) => format!(
+            "sign-in is turned off, because users whom the copy does not know were suspended or locked out: {named}. \
+             Remove them from their groups at the identity provider, then run {TURN_SIGN_IN_ON}"
+        ),
+        ("operator.suspend" | "operator.withhold", _) => format!(
+            "suspended or locked out after the copy: {named}. They can sign in again while sign-in is on. End their \
+             grants, or run `mintmark operator suspend` when they do"
+        ),
+        ("settings.change", Withdrawn) => format!(
+            "sign-in is turned off, because the identity provider may have been changed after the copy. Check \
+             `mintmark cluster settings`, then run {TURN_SIGN_IN_ON}"
+        ),
+        ("settings.change", _) => {
+            "the cluster's settings were changed after the copy: check `mintmark cluster settings`".to_owned()
+        }
+        ("witnesses.change", _) => {
+            "the witnesses were changed after the copy: check `mintmark cluster witnesses`".to_owned()
+        }
+        ("approvals.change", Withdrawn) => "the approval rule was changed after the copy, and the strictest rule applies \
+             until you set yours on a server with `mintmark governance approvals`".to_owned(),
+        ("approvals.change", _) => {
+            "the approval rule was changed after the copy: check `mintmark governance approvals`".to_owned()
+        }
+        ("policy.change", Withdrawn) => "the policy was changed after the copy, and everything that it governs is denied \
+             until you set it again on a server with `mintmark policy set`".to_owned(),
+        ("policy.change", _) => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
+        ("federation.update" | "federation.refresh", Withdrawn) => format!(
+            "the federation with {named} is ended, because its bundle or endpoint changed after the copy. Ask the \
+             partner to run `mintmark federation invite`, and accept the invitation"
+        ),
+        ("federation.update" | "federation.refresh", Narrowed) => format!(
+            "the bundle of {named} changed after the copy, and only authorities that it still had are trusted until \
+             the next fetch. If `mintmark federation list` shows a failure or no endpoint, ask the partner for a new \
+             invitation or bundle"
+        ),
+        ("server.remove", _) => format!(
+            "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
+        ),
+        ("issuer.update", Withdrawn) => format!(
+            "changed after the copy, and removed until you add them again with `mintmark issuer add`: {named}"
+        ),
+        ("secret.rotate", Withdrawn) => format!(
+            "given a new value after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
+        ),
+        ("server.compromise" | "trust-domain-key.prepare", _) => {
+            "the trust-domain key was replaced after the copy, and an attacker may have the restored one: follow \
+             docs/runbooks/compromise.md"
+                .to_owned()
+        }
+        _ => format!("{action} could not be repeated for {named}; do it again on a server"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_fits_the_action_and_what_the_restore_did() {
+        use Remedy::{Narrowed, Unspecified, Withdrawn};
+        let cases = [
+            ("server.compromise", Unspecified, "compromise.md"),
+            ("trust-domain-key.prepare", Unspecified, "compromise.md"),
+            ("approvals.change", Narrowed, "check `mintmark governance"),
+            ("approvals.change", Withdrawn, "the strictest rule"),
+            ("policy.change", Unspecified, "`mintmark policy show`"),
+            ("policy.change", Withdrawn, "`mintmark policy set`"),
+            ("issuer.update", Withdrawn, "`mintmark issuer add`: it"),
+            ("issuer.update", Unspecified, "could not be repeated"),
+            ("secret.rotate", Withdrawn, "`mintmark secret put`: it"),
+            ("entry.update", Withdrawn, "are deleted: it"),
+            ("federation.refresh", Withdrawn, "with it is ended"),
+            ("operator.withhold", Unspecified, "operator suspend`"),
+            ("operator.suspend", Withdrawn, "sign-in is turned off"),
+            ("grant.end", Unspecified, "could not be repeated for it"),
+        ];
+        for (action, remedy, advice) in cases {
+            let denial = LostDenial {
+                action: action.to_owned(),
+                subject: "it".to_owned(),
+                remedy,
+                ..LostDenial::default()
+            };
+            let steps = manual_steps(&[denial]).concat();
+            assert!(steps.contains(advice), "{steps}");
+            assert_eq!(steps.contains("compromise"), advice.contains("compromise"));
+        }
+    }
+}
