@@ -34,11 +34,13 @@ mod nobody_renews_in_a_loop;
 mod node_ids_are_fresh;
 mod one_leader_at_a_time;
 mod operators_stay_in_their_roles;
+mod partners_know_active_authorities;
 mod policies_only_forbid;
 mod positions_only_rise;
 mod possible_actions;
 mod released_secrets_are_in_the_log;
 mod released_svids_are_in_the_log;
+mod restores_grant_nothing;
 mod serials_are_unique;
 pub mod sinks_miss_nothing;
 mod suspended_operators_hear_nothing;
@@ -133,6 +135,7 @@ impl Invariants {
             Box::<node_ids_are_fresh::NodeIdsAreFresh>::default(),
             Box::<audit_log_is_one::AuditLogIsOne>::default(),
             Box::<leaders_have_what_is_applied::LeadersHaveWhatIsApplied>::default(),
+            Box::new(partners_know_active_authorities::PartnersKnowActiveAuthorities),
             Box::new(changes_are_in_the_log::ChangesAreInTheLog),
             Box::new(critical_actions_are_approved::CriticalActionsAreApproved),
             Box::<policies_only_forbid::PoliciesOnlyForbid>::default(),
@@ -140,6 +143,7 @@ impl Invariants {
             Box::new(svids_live_as_entries_say::SvidsLiveAsEntriesSay),
             Box::new(released_svids_are_in_the_log::ReleasedSvidsAreInTheLog),
             Box::new(released_secrets_are_in_the_log::ReleasedSecretsAreInTheLog),
+            Box::<restores_grant_nothing::RestoresGrantNothing>::default(),
             Box::new(serials_are_unique::SerialsAreUnique),
             Box::new(banned_agents_get_nothing::BannedAgentsGetNothing),
             Box::new(evicted_agents_get_nothing::EvictedAgentsGetNothing),
