@@ -401,10 +401,32 @@ fn expiry(authority: &Authority) -> Option<(&'static str, &'static str, i64)> {
 #[cfg(test)]
 mod tests {
     use mintmark_identity::clock::ManualClock;
+    use mintmark_proto::mintmark::raft::v1::RaiseFormat;
 
     use super::*;
+    use crate::api::fixture::TestServer;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_custom_svid_prefix_is_recorded_once_the_format_allows_it() {
+        let server = TestServer::new().await;
+        let context = &server.context;
+        let record = async |prefix: &str| {
+            record_svid_prefix(context.clone(), Some(prefix.to_owned())).await;
+            let node_id = context.keyring.node_id();
+            let recorded = |state: &State| state.recorded_svid_prefix(node_id).to_owned();
+            context.consensus.read(recorded)
+        };
+        assert_eq!(record(DEFAULT_SVID_PREFIX).await, "");
+        let early = tokio::time::timeout(CHECK_INTERVAL * 5, record("/racks/")).await;
+        assert!(early.is_err(), "it waits for the format");
+        let format = FORMAT_GUARDS;
+        let raise = command::Body::RaiseFormat(RaiseFormat { format });
+        server.apply(raise).await;
+        assert_eq!(record("/racks/").await, "/racks/");
+        assert_eq!(record(DEFAULT_SVID_PREFIX).await, "");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_quorum_is_lost_after_a_long_silence_and_found_with_the_next_answer() {

@@ -19,6 +19,7 @@ use mintmark_identity::permitted_scopes::PermittedScopes;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
+use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::intent::Subject;
@@ -28,6 +29,7 @@ use mintmark_proto::mintmark::raft::v1::{
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::changes::{Fields, diff};
 use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
@@ -53,6 +55,13 @@ struct Delegation {
 }
 
 impl Delegation {
+    fn fields(&self) -> Fields {
+        Fields::default()
+            .text("audience", &self.audience)
+            .list("until", [self.until])
+            .list("entry_ids", &self.entry_ids)
+    }
+
     fn is_live(&self, person: &Operator, now: Timestamp) -> bool {
         now < self.until && person.is_active(now) && person.signed_in_at == self.signed_in_at
     }
@@ -154,9 +163,18 @@ impl State {
         if others.count() >= DELEGATIONS_PER_PERSON_MAX {
             return Err(CommandRefusal::delegations_full(DELEGATIONS_PER_PERSON_MAX));
         }
+        let before = self
+            .delegations
+            .of_operator(&id)
+            .iter()
+            .find(|one| is_same(one));
+        let (before, after) = (before.map(Delegation::fields), delegation.fields());
         self.delegations.retain(&id, |one| !is_same(one));
         self.delegations.push(id, delegation);
-        let leaf = leaf_with_subject(context, "delegation.create", body.program.clone());
+        let leaf = Leaf {
+            change: Some(diff("delegation.create", "", before, Some(after))),
+            ..leaf_with_subject(context, "delegation.create", body.program.clone())
+        };
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
@@ -307,10 +325,19 @@ impl State {
             "" => one.program.as_str() == body.program,
             audience => one.is_for(&body.program, audience),
         };
+        let ended = self
+            .delegations
+            .of_operator(&id)
+            .iter()
+            .filter(|one| is_meant(one));
+        let before = Fields::default().list("audience", ended.map(|one| &one.audience));
         if self.delegations.retain(&id, |one| !is_meant(one)) == 0 {
             return Err(CommandRefusal::no_delegation(&body.program));
         }
-        let leaf = leaf_with_subject(context, "delegation.end", body.program.clone());
+        let leaf = Leaf {
+            change: Some(diff("delegation.end", "", Some(before), None)),
+            ..leaf_with_subject(context, "delegation.end", body.program.clone())
+        };
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
@@ -374,22 +401,26 @@ impl State {
         self.end_delegations_without_role(now);
     }
 
-    /// Iterates over the users with a live delegation to this entry.
-    pub(super) fn delegators_of<'a>(
-        &'a self,
-        entry: &EntryId,
-    ) -> impl Iterator<Item = &'a OperatorId> {
-        let people = self.delegations.by_entry.get(entry);
-        people.filter(move |id| {
-            self.live_delegations(id)
-                .any(|one| one.entry_ids.contains(entry))
-        })
+    /// Returns the users with a live delegation that applies to this entry.
+    pub(super) fn delegators_of(&self, entry: &RegistrationEntry) -> Vec<&OperatorId> {
+        if self.format_version() < FORMAT_GUARDS {
+            return self.delegators_to(&entry.spiffe_id).collect();
+        }
+        let is_bound = |one: &Delegation| one.entry_ids.contains(&entry.id);
+        let people = self.delegations.by_entry.get(&entry.id);
+        people
+            .filter(|id| self.live_delegations(id).any(is_bound))
+            .collect()
     }
 
-    /// Iterates over the entries of all live delegations, each with its user.
+    /// Iterates over the entries to which a live delegation applies, each with its user.
     pub(super) fn delegated_entries(&self) -> impl Iterator<Item = (&EntryId, &OperatorId)> {
         self.delegations.by_person.keys().flat_map(|id| {
-            let entries = self.live_delegations(id).flat_map(|one| &one.entry_ids);
+            let entries = self.live_delegations(id).flat_map(|one| {
+                let namesakes = self.entries.with_spiffe_id(&one.program);
+                let unbound = namesakes.take_while(|_| one.entry_ids.is_empty());
+                one.entry_ids.iter().chain(unbound.map(|entry| &entry.id))
+            });
             entries.map(move |entry| (entry, id))
         })
     }

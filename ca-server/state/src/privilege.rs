@@ -73,6 +73,14 @@ impl Privilege<'_> {
     }
 }
 
+/// What a holder has from the start, or obtains with one step.
+pub(crate) struct Gain<'a> {
+    /// `None` if the step leads to no particular identity.
+    pub(crate) id: Option<SpiffeId>,
+    pub(crate) is_own: bool,
+    pub(crate) privileges: Vec<Privilege<'a>>,
+}
+
 /// The part of the graph to which a privilege is attached.
 enum Attachment<'a> {
     /// Roles and marks apply to every SVID with the ID, whichever entry it came from.
@@ -102,6 +110,27 @@ impl State {
         let steps = Walk::down(self, &self.own_ids(holder));
         let below = steps.flat_map(|step| self.privileges_by(&step));
         self.own_privileges(holder).into_iter().chain(below)
+    }
+
+    /// Iterates lazily over the holder's own IDs and then over every step, so that a caller can bound its work.
+    pub(crate) fn gains_of<'a>(
+        &'a self,
+        holder: Holder<'_>,
+    ) -> impl Iterator<Item = Gain<'a>> + use<'a> {
+        let named = |id: SpiffeId| Some(id).filter(|id| !edges::is_any_exchanged_agent(id));
+        let ids = self.own_ids(holder);
+        let steps = Walk::down(self, &ids).map(move |step| Gain {
+            privileges: self.privileges_by(&step),
+            is_own: false,
+            id: named(step.to),
+        });
+        let mut privileges = self.own_privileges(holder);
+        let own = ids.into_iter().map(move |id| Gain {
+            id: named(id),
+            is_own: true,
+            privileges: std::mem::take(&mut privileges),
+        });
+        own.chain(steps)
     }
 
     /// Returns a wanted privilege that the holder can obtain, if there is one.
@@ -233,7 +262,8 @@ impl State {
         let mut privileges = self.privileges_at(&step.to, &shown);
         if let Some(entry) = step.entry() {
             privileges.extend(self.secrets.of_entry(&entry.id).map(Privilege::Secret));
-            privileges.extend(self.delegators_of(&entry.id).map(Privilege::Delegation));
+            let people = self.delegators_of(entry).into_iter();
+            privileges.extend(people.map(Privilege::Delegation));
         }
         privileges
     }

@@ -226,7 +226,9 @@ refusals! {
     307 Limit own_requests_full(limit) "{limit} of your requests are open already; withdraw some";
     308 Limit action_too_large(limit)
         "an action that needs an approval can have {limit} bytes; divide it into several";
-    309 OutOfRole not_for_requester() "nobody can approve this for the caller: it takes the role admin to ask for it";
+    309 OutOfRole not_for_requester()
+        "it takes the role admin to ask for this critical action. An entry or a join token is critical if its SPIFFE ID leads \
+         to a role, a mark or a person's delegation";
     310 OutOfRole own_request() "you asked for this yourself, so somebody else has to approve it";
     311 OutOfRole no_role_to_approve()
         "only people approve who had the role admin or security before the request was made";
@@ -235,7 +237,7 @@ refusals! {
         "only people who sign in at the identity provider do this, not tools, and not the private socket";
     314 Conflict approved_already() "you have approved this already";
     315 SignInTooOld sign_in_too_old() "this needs a sign-in of the last ten minutes";
-    316 NotAuthorized wrong_signature() "the signature is not one of this sign-in's key for this action";
+    316 NotAuthorized wrong_signature() "the signature is not one of this sign-in's key for this action; a client older than the servers must be upgraded";
     317 OutOfRole emergencies_forbidden() "this has to be approved also in an emergency; only a server's private socket does it at once";
     318 OutOfRole not_for_emergencies()
         "an emergency cannot do this: it hands out keys, or changes for good who decides. A server's private socket can";
@@ -254,6 +256,10 @@ refusals! {
         "authenticators need a page: name it with `mintmark governance approvals --page URL`";
     327 Stale policy_changed() "the policy was changed in this moment; repeat the command";
     328 Limit policy_too_long(limit) "a policy can have {limit} bytes";
+    329 Limit changes_too_large(limit)
+        "approvers would have to read more than {limit} bytes; change fewer entries at once";
+    330 Conflict emergencies_unconfirmed(count)
+        "with another identity provider, users could confirm their own emergency actions, and {count} are unconfirmed; have them confirmed, and repeat the command";
 
     // Incidents and detections.
     260 Limit incidents_full(limit) "{limit} incidents are open; close one first";
@@ -314,6 +320,22 @@ refusals! {
     349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} may not have secret {name}";
     350 NotAuthorized secret_not_for_caller() "only workloads get secrets, and people at a server's private socket";
 
+    // The privilege model.
+    400 OutOfRole leads_to_delegation(id)
+        "{id} leads to a workload that another person has delegated to; retry when that delegation has ended, or ask an admin";
+    401 OutOfRole resource_leads_to_role(id)
+        "{id} has a role in this cluster, or leads to one: set kubernetes.entries.allow_roles on the servers if whoever \
+         creates such resources may have it";
+    402 OutOfRole import_leads_to_role(id)
+        "{id} has a role in this cluster, or leads to one; review the entry, and import again with --allow-roles";
+    403 OutOfRole source_leads_to_secret(id)
+        "{id} has a secret, or leads to a workload with one; make this change with `mintmark entry create` or `update`";
+    404 OutOfRole resource_federation_needs_approval()
+        "approvals are enabled, and a resource cannot request one; federate with `mintmark federation accept`";
+    405 Limit tenant_secrets_full(limit) "your scopes have {limit} secrets already; delete one, or ask an admin to create it";
+    406 NotFound not_entry_of_program(entry, id) "there is no entry {entry} for {id}";
+    407 Limit too_many_delegated_entries(id, limit) "{id} has more than {limit} entries; choose some with --entry";
+
     // Federation.
     280 NotFound no_federation(domain) "there is no federation with {domain}";
     281 AlreadyExists federation_exists(domain) "there is a federation with {domain} already";
@@ -326,6 +348,13 @@ refusals! {
     287 Limit federated_bundle_too_large(domain, bytes, most)
         "the bundle of {domain} has {bytes} bytes; at most {most} are allowed";
     288 Limit federated_bundles_full(most) "the bundles of other trust domains would have more than {most} bytes";
+
+    // Revocation of join tokens.
+    360 NotFound no_join_token(id) "join token {id} does not exist or has expired";
+    361 Conflict token_used_by_agent(agent)
+        "the token has been used already. To lock out the node that joined with it, run `mintmark agent ban {agent}`";
+    362 Conflict token_used_by_server(node_id)
+        "the token has been used already. If the server that joined with it is not yours, run `mintmark cluster remove {node_id} --compromised`";
 }
 
 fn duration(seconds: &str) -> DurationText {

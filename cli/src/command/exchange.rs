@@ -54,9 +54,9 @@ The command finds in its environment
 The folder goes when the command ends. While it runs, the files are renewed if the platform gives new tokens.
 
 Examples:
-  mintmark exchange --server ca1.example.org --trust-domain example.org --pin PIN --spiffe-id ID -- ./deploy.sh
-  mintmark exchange --spiffe-id ID --audience sts.amazonaws.com -- sh -c 'AWS_WEB_IDENTITY_TOKEN_FILE=$MINTMARK_TOKEN_FILE aws s3 ls'
-  mintmark exchange --spiffe-id ID --write tls     for later steps of a job; delete the folder afterwards")]
+  mintmark exchange --server ca1.example.org --trust-domain example.org --pin PIN --spiffe-id spiffe://example.org/ci -- ./deploy.sh
+  mintmark exchange --spiffe-id spiffe://example.org/ci --audience sts.amazonaws.com -- sh -c 'AWS_WEB_IDENTITY_TOKEN_FILE=$MINTMARK_TOKEN_FILE aws s3 ls'
+  mintmark exchange --spiffe-id spiffe://example.org/ci --write tls    for later steps of a job; delete the folder afterwards")]
 pub struct ExchangeArgs {
     /// Read the token from a file, or - for standard input.
     #[arg(long, value_name = "FILE")]

@@ -45,7 +45,7 @@ use mintmark_proto::spire::trustdomain as domains;
 use mintmark_proto::spire::trustdomain::trust_domain_server::TrustDomain as _;
 use mintmark_proto::spire::types;
 use mintmark_state::testing::{
-    entry, grant, id_from_byte, operator_path, selectors, spiffe_id_text,
+    entry, grant, id_from_byte, operator_actor, operator_path, selectors, spiffe_id_text,
 };
 use rcgen::{CertificateParams, KeyPair, SanType};
 use tonic::Code;
@@ -1024,4 +1024,31 @@ async fn a_tenant_sees_only_its_own_part_of_the_paths_to_an_identity() {
         own.incomplete && !format!("{own:?}").contains(OTHERS),
         "{own:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_an_older_format_would_misjudge_is_not_proposed() {
+    let server = TestServer::new().await;
+    let format = crate::state::FORMAT_GUARDS - 1;
+    let raise = command::Body::RaiseFormat(RaiseFormat { format });
+    server.apply(raise).await;
+    enable(&server).await;
+    let tenant = grant(1, &["group:racks"], Role::Tenant, "/spire-exchange");
+    put(&server, tenant).await;
+    sign_in(&server, ACME, "group:racks").await;
+    let tool = Entry {
+        admin: true,
+        ..entry("tool", "/spire/agent/x509pop/7", "/tool", &["unix:uid:1"])
+    };
+    create(&server, vec![tool]).await;
+    let assign = async |path| {
+        let entries = vec![entry("own", "/spire-exchange/box", path, &["unix:uid:1"])];
+        let body = command::Body::CreateEntries(CreateEntries { entries });
+        let guard = &server.context.guard;
+        guard.propose(operator_actor(ACME), body, None).await
+    };
+    let refused = Status::from(assign("/spire-exchange/7").await.unwrap_err());
+    assert!(refused.message().contains("MM-1219"), "{refused}");
+    let accepted = assign("/spire-exchange/8").await.unwrap();
+    assert_eq!(accepted.result.items[0].detail, "");
 }

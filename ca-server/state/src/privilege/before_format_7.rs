@@ -42,15 +42,16 @@ impl State {
         if is_admin && (self.approval_rule().is_none() || self.needs_approval(actor, body)) {
             return false;
         }
+        let own = own_operator_id(&actor.spiffe_id);
         let is_missed = |holder: Holder<'_>| match is_admin {
             true => self.is_guarded_by_approvals(holder),
             false => self.own_ids(holder).iter().any(|id| {
-                self.check_no_role_or_foreign_secret(&roles, id).is_err()
+                let checked = self.check_no_role_or_foreign_secret(&roles, id);
+                (checked.is_err() || self.check_no_foreign_delegation(own, id).is_err())
                     && self.check_led_nowhere(None, &roles, id).is_ok()
             }),
         };
         // These formats give a delegation to every entry with the program's ID.
-        let own = own_operator_id(&actor.spiffe_id);
         let is_delegated = |id: &SpiffeId| self.delegators_to(id).any(|one| Some(*one) != own);
         let by_entry = |entry: &Entry| {
             let id = SpiffeId::parse(&entry.spiffe_id);

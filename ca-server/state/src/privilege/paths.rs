@@ -57,11 +57,26 @@ impl State {
     /// Returns the unused join tokens that lead to the target, ordered by expiry.
     #[must_use]
     pub fn join_tokens_to<'a>(&'a self, target: Target<'a>) -> Vec<&'a JoinToken> {
-        let ids = self.walk_up_from(target).finish();
-        let tokens = self.tokens.unused_by_expiry();
-        tokens
-            .filter(|token| self.ids_of_token(token).iter().any(|id| ids.contains(id)))
-            .collect()
+        self.steps_and_tokens_to([target]).1
+    }
+
+    /// Returns the edges and the unused join tokens that lead to any of the targets, from a single walk.
+    pub(crate) fn steps_and_tokens_to<'a>(
+        &'a self,
+        targets: impl IntoIterator<Item = Target<'a>>,
+    ) -> (Vec<Step<'a>>, Vec<&'a JoinToken>) {
+        let mut walk = Walk::up(self);
+        for target in targets {
+            self.add_target(&mut walk, target);
+        }
+        let steps = walk.by_ref().collect();
+        let ids = walk.finish();
+        let leads_there =
+            |token: &&JoinToken| self.ids_of_token(token).iter().any(|id| ids.contains(id));
+        (
+            steps,
+            self.tokens.unused_by_expiry().filter(leads_there).collect(),
+        )
     }
 
     /// Iterates over the API keys that hold this grant, which need not be stored yet.
@@ -126,6 +141,11 @@ impl State {
 
     fn walk_up_from<'a>(&'a self, target: Target<'a>) -> Walk<'a> {
         let mut walk = Walk::up(self);
+        self.add_target(&mut walk, target);
+        walk
+    }
+
+    fn add_target<'a>(&'a self, walk: &mut Walk<'a>, target: Target<'a>) {
         match target {
             Target::Identity(id) => walk.visit(id.clone()),
             Target::Entry(entry) => walk.visit_entry(entry),
@@ -136,7 +156,6 @@ impl State {
                 entries.for_each(|entry| walk.visit_entry(entry));
             }
         }
-        walk
     }
 
     /// The IDs that a node has after joining with this token, before any entry applies.

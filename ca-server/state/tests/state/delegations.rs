@@ -2,6 +2,7 @@
 
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::svid::jwt::Audience;
+use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::intent::Kind;
 use mintmark_proto::mintmark::raft::v1::{
@@ -383,6 +384,30 @@ fn raising_the_format_binds_existing_delegations() {
     assert!(test.can_act());
     let copy = State::decode(&test.cluster.state.encode()).unwrap();
     assert_eq!(copy, test.cluster.state);
+}
+
+#[test]
+fn before_format_7_servers_propose_no_new_path_to_a_delegation() {
+    let mut test = DelegationTest::in_cluster(crate::privilege::governed(FORMAT_GUARDS - 1));
+    let helper = entry("helper", "/acme/nodes", "/acme/helper", &["unix:uid:1"]);
+    test.cluster.create(helper);
+    test.accept(delegate("/acme/helper", MAIL));
+    let sign_in = test.cluster.sign_in(0xb0, &["group:acme"]);
+    test.cluster.accept(unidentified_actor(), sign_in);
+    let (state, now) = (&test.cluster.state, test.cluster.timestamp());
+    let own = |path| entry("own", "/acme/devbox", path, &["unix:uid:666"]);
+    for (path, expected) in [
+        ("/acme/helper", true),
+        ("/acme/nodes", true),
+        ("/acme/other", false),
+    ] {
+        let body = crate::privilege::create(own(path));
+        let is_held_back = state.needs_guards_of_format_7(&operator_actor(0xb0), &body, now);
+        assert_eq!(is_held_back, expected, "{path}");
+    }
+    let name = (&own("/acme/nodes")).try_into().unwrap();
+    let checked = state.check_limited_entry(Source::Kubernetes, true, &name, None);
+    assert!(checked.unwrap_err().contains("delegated"));
 }
 
 #[test]
