@@ -238,6 +238,9 @@ fn explain_shows_the_path_to_a_secret_and_to_an_identity() {
             .run(&["explain", "--who-can-obtain", &id, "-o", "yaml"]),
     );
     assert!(yaml.contains("origin:"), "{yaml}");
-    let unknown = test.dev.run(&["explain", "--secret", "other"]);
-    assert_eq!(unknown.status.code(), Some(3), "{unknown:?}");
+    let mistyped = format!("{id}x");
+    for [flag, name] in [["--secret", "other"], ["--who-can-obtain", &mistyped]] {
+        let unknown = test.dev.run(&["explain", flag, name]);
+        assert_eq!(unknown.status.code(), Some(3), "{unknown:?}");
+    }
 }

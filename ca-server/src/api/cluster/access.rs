@@ -60,6 +60,15 @@ impl AccessQuery {
             }
         };
         let paths = view.paths_to(target, ITEMS_MAX + 1);
+        // For a mistyped ID, an empty list would read as "nobody can obtain it".
+        if let Self::Identity(id) = self
+            && paths.is_empty()
+            && response.privileges.is_empty()
+            && view.entries_by_spiffe_id(id).next().is_none()
+        {
+            let item_name = format!("an entry, agent or join token for {id}");
+            return Err(ApiError::NotFound { item_name });
+        }
         response.truncated = paths.len() > ITEMS_MAX;
         for VisiblePath { origin, steps } in paths.into_iter().take(ITEMS_MAX) {
             let is_hidden = origin.is_none();
