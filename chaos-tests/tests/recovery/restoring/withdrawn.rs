@@ -2,11 +2,16 @@
 
 use std::path::Path;
 
+use chaos_tests::real_processes::cluster::WAIT_MAX;
+use chaos_tests::real_processes::wait;
 use serde_json::{Value, json};
 
-use super::{back_up_for_dry_run, copy_audit_log, dry_run, lose, one_server, run, shell};
+use super::{back_up_for_dry_run, dry_run, lose, one_server, run, shell};
 
 const POLICY: &str = "package mintmark\n\ndeny contains \"no\" if input.entry.spiffe_id == \"\"\n";
+
+/// Not to `audit.jsonl`, which the server's own sink writes.
+const COPY_AUDIT_LOG: &str = "mintmark audit tail --from 0 -o json >copy.jsonl";
 
 fn succeeds(command: &str, directory: &Path) -> String {
     let output = shell(command, directory);
@@ -48,10 +53,10 @@ fn what_cannot_be_replayed_is_listed_withdrawn_and_brought_back_as_advised() {
     for command in changes {
         succeeds(command, directory);
     }
-    copy_audit_log(directory);
+    succeeds(COPY_AUDIT_LOG, directory);
     cluster.kill("server-1");
 
-    let arguments = format!("--audit audit.jsonl --pin {pin}");
+    let arguments = format!("--audit copy.jsonl --pin {pin}");
     let preview = dry_run(&arguments, directory);
     let rows = preview.rows.iter();
     let listed = rows.filter_map(|row| row["by_hand"].as_array()).flatten();
@@ -112,16 +117,19 @@ fn a_dry_run_of_confirm_restore_lists_what_it_would_withdraw() {
     cluster.start("server-1");
     write_entry_file(&domain, "b", directory);
     cluster.run_json_until_success(Some("server-1"), &apply);
-    copy_audit_log(directory);
+    succeeds(COPY_AUDIT_LOG, directory);
     cluster.kill("server-1");
     std::fs::remove_dir_all(&data).unwrap();
     super::copy(&old, &data);
     cluster.start("server-1");
-    let before = cluster.run_json_until_success(Some("server-1"), &["entry", "list"]);
+    let before = wait::wait_until("the server has applied its log", WAIT_MAX, || {
+        let entries = cluster.run_json(&["entry", "list"])?;
+        entries.to_string().contains("/node/a").then_some(entries)
+    });
 
-    let confirm = "mintmark cluster confirm-restore --audit audit.jsonl --dry-run -o json";
+    let confirm = "mintmark cluster confirm-restore --audit copy.jsonl --dry-run -o json";
     let rows: Value = serde_json::from_str(&succeeds(confirm, directory)).unwrap();
     let moved = json!([{"action": "entry.update", "subject": "web", "remedy": "withdrawn"}]);
-    assert_eq!(rows[0]["by_hand"], moved);
+    assert_eq!(rows[0]["by_hand"], moved, "{rows}");
     assert_eq!(run(&["entry", "list"], directory), before);
 }
