@@ -67,7 +67,7 @@ Examples:
         after_help = "\
 Examples:
   mintmark token revoke 5f0c41d2
-  mintmark token revoke \"$TOKEN\""
+  mintmark token revoke 5f0c41d2 9be07a13"
     )]
     Revoke {
         /// ID from `mintmark token list`, its last digits, or the token itself.
