@@ -63,9 +63,10 @@ pub enum RefreshError {
 /// The state stores problems as text, also those from servers of earlier releases.
 #[must_use]
 pub fn is_trust_problem(problem: &str) -> bool {
-    const MARKERS: [&str; 4] = [
+    const MARKERS: [&str; 5] = [
         "UnknownIssuer",
         "BadSignature",
+        "Svid(Signature)",
         "an older bundle",
         "there is no bundle of",
     ];

@@ -336,7 +336,8 @@ fn shape(seed: u64, draws: &mut SmallRng) -> RunParameters {
         latency_max_ms: draws.gen_range(2..40),
         conditions: SlowConditions::from_seed(seed),
         chaos: Duration::from_secs(draws.gen_range(20..50)),
-        healing: Duration::from_secs(60),
+        // After a removal, the new authority waits two minutes for the partner.
+        healing: Duration::from_secs(if partner { 180 } else { 60 }),
     }
 }
 

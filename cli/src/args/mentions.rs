@@ -140,6 +140,8 @@ fn words(rest: &str) -> Vec<String> {
             "PID" | "UID" | "NODE_ID" | "$$" | "{uid}" | "{node_id}" => "1".to_owned(),
             "PIN" | "{pin}" => "0".repeat(64),
             "SELECTOR" => "unix:uid:1".to_owned(),
+            "DOMAIN" | "{domain}" => "partner.test".to_owned(),
+            "{url}" => "https://partner.test".to_owned(),
             "ROLE" => "admin".to_owned(),
             "OPERATOR_ID" => "0".repeat(32),
             word => word.replace("{}", "x"),

@@ -22,15 +22,15 @@ pub async fn findings(channel: Channel, now: Timestamp) -> Vec<Finding> {
     domains.iter().flat_map(check).flatten().collect()
 }
 
-fn fetch_finding(domain: &Domain, now: Timestamp) -> Option<Finding> {
-    let (name, problem) = (&domain.trust_domain, &domain.problem);
-    if domain.failing_since_ms == 0 {
+fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
+    let (domain, problem) = (&status.trust_domain, &status.problem);
+    if status.failing_since_ms == 0 {
         return None;
     }
-    let since = Timestamp::from_unix_millis(domain.failing_since_ms);
-    let what = format!("fetching the bundle of {name} has failed since {since}: {problem}");
+    let since = Timestamp::from_unix_millis(status.failing_since_ms);
+    let what = format!("fetching the bundle of {domain} has failed since {since}: {problem}");
     let is_permanent = is_trust_problem(problem);
-    let (severity, why) = match domain.has_bundle {
+    let (severity, why) = match status.has_bundle {
         false => (
             Severity::Warning,
             "workloads cannot verify any of its identities yet",
@@ -43,47 +43,47 @@ fn fetch_finding(domain: &Domain, now: Timestamp) -> Option<Finding> {
             "workloads keep the last bundle: they reject its newer authorities, and still trust revoked ones",
         ),
     };
-    let uses_web_pki = domain
+    let uses_web_pki = status
         .endpoint
         .as_ref()
         .is_some_and(|one| one.spiffe_id.is_empty());
     let fix = match is_permanent {
-        false => format!("mintmark federation refresh {name}"),
+        false => format!("mintmark federation refresh {domain}"),
         true if uses_web_pki => format!(
             "ask its operators what changed. Add a private CA of their endpoint to `federation.ca`. If they rebuilt \
-             their cluster, run `mintmark federation accept {name} --bundle FILE` with their new bundle"
+             their cluster, run `mintmark federation accept {domain} --bundle FILE` with their new bundle"
         ),
         true => format!(
             "get a new invitation from its operators over an authenticated channel, and run `mintmark federation accept \
-             {name} --invitation FILE`. If they run SPIRE, pass their current bundle with `--bundle FILE` instead"
+             {domain} --invitation FILE`. If they run SPIRE, pass their current bundle with `--bundle FILE` instead"
         ),
     };
     let finding = Finding::new("federation", severity, what);
     Some(finding.with_reason(why).fix(fix))
 }
 
-fn keys_finding(domain: &Domain) -> Option<Finding> {
-    let name = &domain.trust_domain;
-    let is_empty = domain.has_bundle && domain.x509_authorities == 0 && domain.jwt_authorities == 0;
-    let dropped = domain.dropped_keys.join("; ");
+fn keys_finding(status: &Domain) -> Option<Finding> {
+    let domain = &status.trust_domain;
+    let is_empty = status.has_bundle && status.x509_authorities == 0 && status.jwt_authorities == 0;
+    let dropped = status.dropped_keys.join("; ");
     let (what, why) = match (is_empty, dropped.is_empty()) {
         (false, true) => return None,
         (true, true) => (
-            format!("the bundle of {name} is empty"),
+            format!("the bundle of {domain} is empty"),
             "workloads reject all of its identities",
         ),
         (true, false) => (
-            format!("the bundle of {name} has no usable key: {dropped}"),
+            format!("the bundle of {domain} has no usable key: {dropped}"),
             "workloads reject all of its identities",
         ),
         (false, false) => (
-            format!("workloads do not receive some keys of {name}: {dropped}"),
+            format!("workloads do not receive some keys of {domain}: {dropped}"),
             "they reject the identities that these keys sign",
         ),
     };
-    let update = match domain.endpoint {
-        Some(_) => format!("mintmark federation refresh {name}"),
-        None => format!("mintmark federation accept {name} --bundle FILE"),
+    let update = match status.endpoint {
+        Some(_) => format!("mintmark federation refresh {domain}"),
+        None => format!("mintmark federation accept {domain} --bundle FILE"),
     };
     let fix = format!(
         "check that the source is a SPIFFE bundle, ask its operators to correct it, then run `{update}`"
