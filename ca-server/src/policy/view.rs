@@ -11,10 +11,9 @@ use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::workload_secret::WorkloadSecret;
-use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, Issuance, Leaf};
+use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
-use crate::state::changes::{LEADS_TO, values_after, values_before};
 use crate::state::{Holder, NearMatch, NodeNameConflict, Origin, Privilege, State, Step, Target};
 
 /// The visible end of a path to an identity or a secret.
@@ -298,9 +297,6 @@ impl<'a> ScopedState<'a> {
         if self.is_unrestricted() {
             return true;
         }
-        if !leaf.change.as_ref().is_none_or(|one| self.shows_diff(one)) {
-            return false;
-        }
         if let Some(change) = &leaf.entry {
             return self.shows_change(change);
         }
@@ -313,24 +309,6 @@ impl<'a> ScopedState<'a> {
         }
         let subject = parsed(&leaf.subject);
         subject.is_some_and(|id| id.is_agent() && self.shows_agent(&id))
-    }
-
-    /// Returns false if a diff names an earlier version or a descendant that is outside the caller's scopes.
-    fn shows_diff(&self, diff: &Change) -> bool {
-        // A value that moved to a continuation is missing here, and only unrestricted callers see continuations.
-        let before = |field| values_before(diff, field).first();
-        let (id, parent) = (before("spiffe_id"), before("parent_id"));
-        let shows_entry = id.and_then(|id| parsed(id)).is_none_or(|id| {
-            match parent.and_then(|parent| parsed(parent)) {
-                Some(parent) => self.scopes.can_see_entry(&id, &parent),
-                None => self.scopes.contains_id(&id),
-            }
-        });
-        let scope = before("scope").and_then(|scope| Scope::parse(scope).ok());
-        let mut below = values_after(diff, LEADS_TO).iter();
-        shows_entry
-            && scope.is_none_or(|scope| self.scopes.contains_scope(&scope))
-            && below.all(|id| parsed(id).is_some_and(|id| self.scopes.contains_id(&id)))
     }
 
     fn shows_change(&self, change: &EntryChange) -> bool {
@@ -363,25 +341,34 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::{UpdateEntries, update_entries};
 
     use super::*;
-    use crate::state::testing::{TestCluster, entry, last_leaf, local_actor};
+    use crate::state::testing::{TestCluster, admin_actor, entry, leaves};
 
     #[test]
-    fn a_tenant_does_not_see_what_an_entry_was_in_another_scope() {
+    fn a_tenant_sees_the_event_of_its_entry_but_nothing_of_another_scope() {
         let tenant = ScopedRoles::from_iter([ScopedRole {
             role: OperatorRole::Tenant,
             scope: Scope::parse("/acme").unwrap(),
         }]);
-        for (old, is_visible) in [("/acme/old", true), ("/other/old", false)] {
-            let mut cluster = TestCluster::with_governance();
-            cluster.create(entry("web", "/acme/node", old, &["unix:uid:1"]));
-            let updates = vec![update_entries::Update {
-                entry: Some(entry("web", "/acme/node", "/acme/web", &["unix:uid:1"])),
-                expected_revision: 0,
-            }];
-            let body = Body::UpdateEntries(UpdateEntries { updates });
-            let leaf = last_leaf(&cluster.accept(local_actor(), body));
-            let view = ScopedState::new(&cluster.state, tenant.scopes_for(Permission::Read));
-            assert_eq!(view.can_see_leaf(&leaf), is_visible, "{old}");
-        }
+        let mut cluster = TestCluster::with_governance();
+        let mut admin = entry("ops", "/node", "/ops", &["unix:uid:1"]);
+        admin.admin = true;
+        cluster.create(admin);
+        cluster.create(entry("web", "/other/node", "/other/old", &["other:a"]));
+        cluster.create(entry("log", "/acme/web", "/other/logger", &["unix:uid:1"]));
+        let updates = vec![update_entries::Update {
+            entry: Some(entry("web", "/acme/node", "/acme/web", &["unix:uid:1"])),
+            expected_revision: 0,
+        }];
+        let body = Body::UpdateEntries(UpdateEntries { updates });
+        let mut logged = leaves(&cluster.accept(admin_actor("/ops"), body));
+        let all = format!("{logged:?}");
+        assert!(all.contains("/other/old") && all.contains("/other/logger"));
+        let view = ScopedState::new(&cluster.state, tenant.scopes_for(Permission::Read));
+        logged.retain(|leaf| view.can_see_leaf(leaf));
+        let seen = format!("{logged:?}");
+        assert!(
+            seen.contains("entry.update") && !seen.contains("other"),
+            "{seen}"
+        );
     }
 }

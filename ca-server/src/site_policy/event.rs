@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::DECISION_ACCEPTED;
 use crate::state::changes::{
-    LEADS_TO, LEADS_TO_TRUNCATED, RecordedChange, SECRETS, values_after, values_before,
+    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, RecordedChange, SECRETS, is_relation, values_after,
+    values_before,
 };
 
 const SECONDS_OF_DAY: i64 = 24 * 60 * 60;
@@ -81,12 +82,15 @@ pub struct PolicyEvent {
     /// The identity that the action hands out, and those that its holder can obtain.
     #[serde(default)]
     pub leads_to: Vec<String>,
-    /// True if `leads_to` and `secrets` are incomplete.
+    /// True if `leads_to`, `secrets` and `privileges` are incomplete.
     #[serde(default)]
     pub leads_to_truncated: bool,
     /// The names of the secrets that become readable through the action.
     #[serde(default)]
     pub secrets: Vec<String>,
+    /// The roles, marks and delegations that become available through the action.
+    #[serde(default)]
+    pub privileges: Vec<String>,
     /// Every field of the object that is set before the action.
     #[serde(default)]
     pub before: BTreeMap<String, Vec<String>>,
@@ -161,7 +165,7 @@ impl EventGrant {
 fn object_fields(change: &Change, side: Side) -> BTreeMap<String, Vec<String>> {
     let names = change.fields.iter().map(|one| one.field.as_str());
     names
-        .filter(|name| ![LEADS_TO, LEADS_TO_TRUNCATED, SECRETS].contains(name))
+        .filter(|name| !is_relation(name))
         .map(|name| (name.to_owned(), side(change, name).to_vec()))
         .filter(|(_, values)| !values.is_empty())
         .collect()
@@ -192,6 +196,7 @@ impl PolicyEvent {
             leads_to: [own_id, values_after(change, LEADS_TO)].concat(),
             leads_to_truncated: !values_after(change, LEADS_TO_TRUNCATED).is_empty(),
             secrets: values_after(change, SECRETS).to_vec(),
+            privileges: values_after(change, PRIVILEGES).to_vec(),
             before: object_fields(change, values_before),
             after: object_fields(change, values_after),
         }
@@ -317,7 +322,7 @@ mod tests {
 
     #[test]
     fn the_policy_sees_the_old_entry_and_its_descendants_live_and_in_a_dry_run() {
-        let mut cluster = TestCluster::new();
+        let mut cluster = TestCluster::with_governance();
         let mut admin = entry("ops", "/node", "/ops", &["unix:uid:1"]);
         admin.admin = true;
         cluster.create(admin);

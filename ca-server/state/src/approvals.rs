@@ -38,6 +38,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangeApprovalRule, Command, CommandResult};
 use prost::Message as _;
 
+pub(crate) use self::allowed::allowed_action;
 pub(super) use self::authenticators::authenticator_leaf_subject;
 pub use self::authenticators::{AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_MAX};
 pub use self::policy::POLICY_BYTES_MAX;

@@ -15,7 +15,9 @@ use sha2::{Digest as _, Sha256};
 pub use self::leaves::{ChangeAssembler, RecordedChange, is_continuation};
 pub(crate) use self::leaves::{attach_pending_change, pack_change};
 pub use self::objects::{entry_after, entry_before, entry_from_fields};
-pub use self::relations::{LEADS_TO, LEADS_TO_TRUNCATED, REACHED_BY, SECRETS};
+pub use self::relations::{
+    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, is_relation,
+};
 
 /// The fields of one version of an object, as text. Unset fields have no values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

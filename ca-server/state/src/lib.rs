@@ -22,6 +22,7 @@ mod authorization;
 mod bundle_pollers;
 mod bundles;
 mod change_log;
+pub mod changes;
 mod checkpoint;
 mod command;
 mod data_key;
@@ -53,6 +54,8 @@ mod partner_authorities;
 mod pending_agents;
 mod pods;
 mod precheck;
+mod privilege;
+mod privileged_ids;
 mod pruning;
 mod refusals;
 mod replacement;
@@ -94,13 +97,13 @@ pub use acknowledgements::missing_acknowledgements;
 pub use affected_agents::{AffectedAgents, Urgency};
 pub use after_restore::{AfterRestore, Withdrawal};
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
-pub use api_keys::{API_KEYS_MAX, api_key_selector};
+pub use api_keys::{API_KEYS_MAX, api_key_selector, api_key_sign_in_selectors};
 pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 pub use approvals::{
     ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,
     AUTHENTICATORS_PER_OPERATOR_MAX, EMERGENCY_CONFIRMATION_TIMEOUT, OPEN_REQUESTS_MAX,
     OPEN_REQUESTS_PER_REQUESTER_MAX, POLICY_BYTES_MAX, REQUEST_TTL, decode_action, describe_action,
-    describe_rule, encode_action,
+    describe_request, describe_rule, encode_action,
 };
 pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
 pub use authorities::authority_kind_name;
@@ -123,7 +126,7 @@ pub use explain::NearMatch;
 pub use federation::{
     FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
 };
-pub use foreign_authorities::FOREIGN_AUTHORITIES_MAX;
+pub use foreign_authorities::{FOREIGN_AUTHORITIES_MAX, IMPORT_SOURCE_MAX, other_trust_domain_of};
 pub use format::{
     FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
     FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_NON_VOTERS,
@@ -141,11 +144,15 @@ pub use operators::OPERATORS_MAX;
 pub use partner_authorities::with_authorities_among;
 pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use pods::ScheduledPod;
+pub use privilege::{
+    AccessPath, DEFAULT_SVID_PREFIX, Holder, Origin, Privilege, Step, Target, Via,
+};
+pub use privileged_ids::PrivilegedIds;
 pub use refusals::{newer_format_needed_message, refusal_code};
 pub use replacement_progress::{AuthorityKindProgress, ReplacementPhase};
 pub use reports::report_leaf_subject;
 pub use rights::TRIAL_ENTRY_TTL_MAX;
-pub use secrets::SECRETS_MAX;
+pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
 pub use servers::{SERVERS_MAX, is_valid_name_or_address};
 pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
 pub use settings::{RETENTION_FOREVER, to_key_values};
@@ -209,12 +216,15 @@ pub struct State {
     token_exchanges: token_exchanges::TokenExchanges,
     delegations: delegations::Delegations,
     secrets: secrets::WorkloadSecrets,
+    svid_prefixes: privilege::SvidPrefixes,
     federation: federation::FederatedDomains,
     /// Memory of this process, not part of the state: a server that starts from
     /// a snapshot has none, and its agents get everything again.
     events: History<Event>,
     /// Local to this process, like `events`.
     change_log: ChangeLog,
+    /// One for the start of `events`, and one for each command that added to them. Local to this process.
+    fingerprints: History<u64>,
 }
 
 impl PartialEq for State {
@@ -245,6 +255,7 @@ impl PartialEq for State {
             && self.token_exchanges == other.token_exchanges
             && self.delegations == other.delegations
             && self.secrets == other.secrets
+            && self.svid_prefixes == other.svid_prefixes
             && self.federation == other.federation
     }
 }
@@ -277,6 +288,7 @@ impl State {
             role_granting_ids: OnceCell::new(),
             secret_granting_ids: OnceCell::new(),
             approval: None,
+            changes: Vec::new(),
             request_sha256: command.body.as_ref().map(body_sha256).unwrap_or_default(),
             leaves: Vec::new(),
             events: Vec::new(),
@@ -298,6 +310,9 @@ impl State {
             }
             self.events.push(position, event.clone());
         }
+        if !events.is_empty() {
+            self.record_fingerprint(position);
+        }
         ApplyOutcome {
             result,
             leaves,
@@ -309,6 +324,19 @@ impl State {
     fn restart_history(&mut self, position: StatePosition) {
         self.events = History::starting_at(position);
         self.change_log = ChangeLog::starting_at(position);
+        self.fingerprints = History::starting_at(position);
+        self.record_fingerprint(position);
+    }
+
+    /// The audit root covers all earlier changes. The position and the time cover commands without an audit event.
+    fn record_fingerprint(&mut self, position: StatePosition) {
+        let digest = Sha256::new()
+            .chain_update(self.audit_root())
+            .chain_update(position.to_sequence_number().to_be_bytes())
+            .chain_update(self.now.unix_millis().to_be_bytes())
+            .finalize();
+        let prefix = digest.first_chunk().copied().unwrap_or_default();
+        self.fingerprints.push(position, u64::from_be_bytes(prefix));
     }
 
     /// Takes note of a log entry that holds no command.
@@ -335,8 +363,10 @@ impl State {
         };
         let decided = remembered.and_then(|key| {
             context.approval = self.find_approval(context, body)?;
+            self.check_source(context.actor, body)?;
             self.check_rules(context, body)?;
             self.check_policy_was_evaluated(context, body)?;
+            context.changes = self.changes_for_audit(context, body);
             Ok(key)
         });
         let (key, decided) = match decided {
@@ -351,6 +381,7 @@ impl State {
             }
             refused.into_command_result()
         });
+        self.void_requests_reached_anew(context);
         if let Some(approval) = context.approval {
             self.record_approval_used(approval, &result, context.now);
         }
@@ -442,6 +473,15 @@ impl State {
             epoch: self.epoch(),
             index: self.applied_index,
         }
+    }
+
+    /// Identifies the changes up to `position`, because a server whose disk was reverted reuses positions for others.
+    ///
+    /// Equal fingerprints mean equal histories. The converse holds from the first event after this process loaded a
+    /// snapshot. `None` if the position is no longer remembered.
+    #[must_use]
+    pub fn history_fingerprint(&self, position: StatePosition) -> Option<u64> {
+        self.fingerprints.last_until(position).copied()
     }
 
     /// The time of the last command, or of an earlier one that was later: it never falls.

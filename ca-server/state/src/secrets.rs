@@ -28,6 +28,8 @@ use mintmark_proto::mintmark::state::v1::VaultRecord;
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::changes::diff;
+use super::changes::objects::secret_fields;
 use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
@@ -126,11 +128,17 @@ impl State {
         self.check_secret_value(&secret, &value)?;
         self.vault.put_record(value);
         let subject = secret_leaf_subject(secret.name.as_str());
+        let leaf = Leaf {
+            change: Some(diff(
+                "secret.create",
+                "",
+                None,
+                Some(secret_fields(&secret)),
+            )),
+            ..leaf_with_subject(context, "secret.create", subject)
+        };
         self.secrets.put(secret);
-        self.append_leaf(
-            context,
-            leaf_with_subject(context, "secret.create", subject),
-        );
+        self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
 
@@ -155,6 +163,7 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_WITHDRAWALS)?;
         let old = self.managed_secret(context, Permission::Register, &body.name)?;
+        let before = Some(secret_fields(old));
         let mut new = old.clone();
         let old_record = secret_vault_record_name(&old.name, old.version);
         if let Some(owner) = &body.owner {
@@ -175,9 +184,12 @@ impl State {
             }
             None => "secret.update",
         };
+        let leaf = Leaf {
+            change: Some(diff(action, "", before, Some(secret_fields(&new)))),
+            ..leaf_with_subject(context, action, secret_leaf_subject(&body.name))
+        };
         self.secrets.put(new);
-        let subject = secret_leaf_subject(&body.name);
-        self.append_leaf(context, leaf_with_subject(context, action, subject));
+        self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
 

@@ -20,6 +20,7 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::entry::resolve_entry_id;
+use crate::approvals::send_with_approval;
 use crate::connect::send_request;
 use crate::context::Context;
 use crate::duration::Seconds;
@@ -299,8 +300,10 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
         SecretCommand::Allow(SecretEntryArgs { name, entry }) => {
             let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
             let name = name.to_string();
-            let asked = client.allow_entry(wire::AllowEntryRequest { name, entry_id });
-            print(send_request("allow it", asked).await?.secret, context)
+            let asked = wire::AllowEntryRequest { name, entry_id };
+            let call = async |asked| client.allow_entry(asked).await;
+            let allowed = send_with_approval(context, "allow it", asked, call).await?;
+            print(allowed.secret, context)
         }
         SecretCommand::Withdraw(SecretEntryArgs { name, entry }) => {
             let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;

@@ -5,6 +5,8 @@
 
 use std::mem::discriminant;
 
+use mintmark_identity::operator::OperatorId;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{AllowOnce, MintSvid};
 use mintmark_proto::mintmark::audit::v1::Change;
@@ -13,8 +15,10 @@ use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use prost::Message as _;
 
 use crate::api_keys::api_key_leaf_subject;
+use crate::changes::relations::Budget;
 use crate::changes::{Fields, created};
 use crate::format::FORMAT_GUARDS;
+use crate::privilege::Holder;
 use crate::{State, authority_kind_name};
 
 /// Returns the action that the actor's command carries out. Before format 7, commands do not name it.
@@ -51,16 +55,27 @@ impl State {
         self.allowed_changes(&action.unwrap_or(derived))
     }
 
+    pub(crate) fn mint_change(&self, id: &str, mint: &MintSvid, budget: &mut Budget) -> Change {
+        let fields = Fields::default()
+            .list("dns_names", &mint.dns_names)
+            .list("audience", &mint.audience)
+            .number("ttl_seconds", mint.ttl_seconds);
+        let mut change = created("svid.mint", id, fields);
+        if let Ok(id) = SpiffeId::parse(id) {
+            change.fields.extend(self.reach_of_svid(&id, budget));
+        }
+        change
+    }
+
+    fn with_reach(&self, mut change: Change, holder: Holder<'_>) -> Change {
+        change.fields.extend(self.reach_of_credential(holder));
+        change
+    }
+
     pub(crate) fn allowed_changes(&self, action: &Allowed) -> Vec<Change> {
         let fields = Fields::default();
         vec![match action {
-            Allowed::Mint(mint) => {
-                let fields = fields
-                    .list("dns_names", &mint.dns_names)
-                    .list("audience", &mint.audience)
-                    .number("ttl_seconds", mint.ttl_seconds);
-                created("svid.mint", &mint.spiffe_id, fields)
-            }
+            Allowed::Mint(mint) => self.mint_change(&mint.spiffe_id, mint, &mut Budget::default()),
             Allowed::AdmitServer(server) => {
                 let fields = fields
                     .number("ttl_seconds", server.ttl_seconds)
@@ -73,10 +88,9 @@ impl State {
                     .text("spiffe_id", alias)
                     .number("ttl_seconds", token.ttl_seconds)
                     .hex("chosen_token_sha256", &token.token_sha256);
-                let mut change = created("token.create", alias, fields);
-                let reach = self.reach_of_token(alias, &token.token_sha256);
-                change.fields.extend(reach);
-                change
+                let sha256 = &token.token_sha256;
+                let change = created("token.create", alias, fields);
+                self.with_reach(change, Holder::JoinToken { alias, sha256 })
             }
             Allowed::Backup(backup) => {
                 let change = |recipient| created("backup.create", recipient, Fields::default());
@@ -98,13 +112,19 @@ impl State {
                 let fields = fields
                     .number("life_seconds", key.life_seconds)
                     .number("overlap_seconds", key.overlap_seconds);
-                created("key.rotate", api_key_leaf_subject(&key.id), fields)
+                let change = created("key.rotate", api_key_leaf_subject(&key.id), fields);
+                match key.id.parse() {
+                    Ok(id) => self.with_reach(change, Holder::ApiKey(&id)),
+                    Err(_) => change,
+                }
             }
             Allowed::CreateKey(key) => {
                 let fields = fields
                     .text("label", &key.label)
                     .number("life_seconds", key.life_seconds);
-                created("key.create", "", fields)
+                // The ID is drawn later, so no grant can name it yet.
+                let any = OperatorId::from_bytes([0; 16]);
+                self.with_reach(created("key.create", "", fields), Holder::ApiKey(&any))
             }
         }]
     }

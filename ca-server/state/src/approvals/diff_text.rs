@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange};
 
-use crate::changes::relations::is_relation;
-use crate::changes::{LEADS_TO, LEADS_TO_TRUNCATED, REACHED_BY, SECRETS, values_after};
+use crate::changes::{
+    LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, is_relation, values_after,
+};
 
 const UNSET: &str = "(none)";
 const PROVIDER_FIELDS: [&str; 2] = ["oidc.issuer", "oidc.client_id"];
@@ -14,6 +15,12 @@ const PROVIDER_WARNING: &str = "warning: this replaces the identity provider. Ev
 
 /// Returns the lines for one change. They omit the fields of a new object, which the action's own text has.
 pub(super) fn change_lines(change: &Change) -> Vec<String> {
+    if change.action.is_empty() {
+        let sources = values_after(change, REACHED_BY).iter();
+        return sources
+            .map(|one| format!("can be obtained through {one}"))
+            .collect();
+    }
     let own = || change.fields.iter().filter(|one| !is_relation(&one.field));
     let changed = || own().filter(|one| one.unchanged.is_empty());
     let mut lines = Vec::new();
@@ -33,15 +40,15 @@ pub(super) fn change_lines(change: &Change) -> Vec<String> {
         lines.push(PROVIDER_WARNING.to_owned());
     }
     for (field, label) in [
-        (LEADS_TO, "its holder can also obtain"),
+        (PRIVILEGES, "gives the"),
         (SECRETS, "gives access to the secret"),
-        (REACHED_BY, "can be obtained through"),
+        (LEADS_TO, "its holder can also obtain"),
     ] {
         let values = values_after(change, field).iter();
         lines.extend(values.map(|value| format!("{label} {value}")));
         if field == LEADS_TO && !values_after(change, LEADS_TO_TRUNCATED).is_empty() {
             lines.push(format!(
-                "{label} more identities and secrets than are shown"
+                "{label} more identities, secrets and roles than are shown"
             ));
         }
     }
@@ -54,6 +61,7 @@ fn subject(change: &Change) -> String {
     match change.action.split('.').next().unwrap_or_default() {
         kind @ ("entry" | "federation") => format!("{kind} {}", change.subject),
         "token" => "the join token".to_owned(),
+        "key" => "the API key".to_owned(),
         kind @ ("settings" | "approvals" | "witnesses") => format!("the {kind}"),
         _ => change.subject.clone(),
     }

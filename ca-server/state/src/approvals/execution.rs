@@ -65,7 +65,7 @@ impl State {
         }
     }
 
-    fn void_request(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
+    pub(super) fn void_request(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
         if let Some(request) = self.approvals.requests.get_mut(id) {
             end(request, RequestState::Void, context.now);
         }
@@ -99,10 +99,7 @@ impl State {
         if self.format_version() >= FORMAT_GUARDS && self.has_lost_approvals(request, now) {
             return None;
         }
-        // Requests from before format 7 have no diff.
-        if !request.changes.is_empty()
-            && request.changes != self.changes_for_approvers(&requester(request), &action)
-        {
+        if !self.is_as_approved(request, &action) {
             return None;
         }
         let objects = self.affected_objects_sha256(&action).ok()?;
@@ -126,7 +123,7 @@ impl State {
                 request: *id,
                 is_used_up: true,
             });
-            context.changes = state.changes_for_audit(actor, action);
+            context.changes = state.changes_for_audit(context, action);
             let decided = described(action).apply(state, context);
             decided.unwrap_or_else(|refused| {
                 let leaf = described(action).audit_event(context);
@@ -226,7 +223,7 @@ impl State {
     }
 }
 
-fn requester(request: &ActionRequest) -> Actor {
+pub(super) fn requester(request: &ActionRequest) -> Actor {
     Actor {
         kind: request.requester_kind,
         spiffe_id: request.requester.clone(),

@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, CreateJoinToken, DenyAction, OpenRequest, PutGrant,
 };
+use prost::Message as _;
 
 use super::super::State;
 use super::super::apply_context::ApplyContext;
@@ -104,7 +105,9 @@ impl State {
         let needed_by_policy = context.actor.policy_approvals;
         let is_delayed = !delay.is_zero() && !by_admins_only && needed_by_policy == 0;
         let objects_sha256 = self.affected_objects_sha256(&action)?;
-        let changes = self.changes_for_approvers(context.actor, &action);
+        let changes = self
+            .changes_for_approvers(context.actor, &action)
+            .encode_to_vec();
         if changes.len() > CHANGES_BYTES_MAX {
             return Err(CommandRefusal::changes_too_large(CHANGES_BYTES_MAX));
         }

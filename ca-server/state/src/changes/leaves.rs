@@ -19,6 +19,9 @@ const REPEATED_TEXT_MAX: usize = 160;
 /// Encoded size of `FieldChange::split`.
 const SPLIT_FLAG_BYTES: usize = 2;
 
+/// The fields that determine which scope an entry or a grant belongs to.
+const LOCATION_FIELDS: [&str; 3] = ["spiffe_id", "parent_id", "scope"];
+
 /// Fields that record where the policy's input differed from the leaf's own action, subject and time.
 const POLICY_ACTION: &str = "policy_action";
 const POLICY_SUBJECT: &str = "policy_subject";
@@ -136,7 +139,6 @@ fn flatten(fields: Vec<FieldChange>) -> VecDeque<Value> {
     values
 }
 
-/// Appends a value, or the rest of a value that was split.
 fn push(fields: &mut Vec<FieldChange>, value: &Value) {
     if fields.last().is_none_or(|last| last.field != value.field) {
         fields.push(FieldChange {
@@ -144,9 +146,13 @@ fn push(fields: &mut Vec<FieldChange>, value: &Value) {
             ..FieldChange::default()
         });
     }
-    let Some(field) = fields.last_mut() else {
-        return;
-    };
+    if let Some(field) = fields.last_mut() {
+        push_to(field, value);
+    }
+}
+
+/// Appends a value, or the rest of a value that was split.
+fn push_to(field: &mut FieldChange, value: &Value) {
     let is_rest = std::mem::take(&mut field.split);
     let list = value.side.of(field);
     match list.last_mut() {
@@ -175,9 +181,27 @@ fn fill(leaf: &mut Leaf, values: &mut VecDeque<Value>) -> usize {
 
 /// Distributes `fields` over a leaf and as many continuations as needed. The leaf must already have its `change`, with
 /// room reserved for the number of continuations.
+///
+/// Callers with a scope see the first leaf of an object in that scope, but never a continuation. Values that can belong
+/// to another scope therefore always go into continuations.
 pub(crate) fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf> {
-    let mut values = flatten(fields);
+    let has_moved = fields.iter().any(|one| {
+        LOCATION_FIELDS.contains(&one.field.as_str())
+            && !one.before.is_empty()
+            && !one.after.is_empty()
+    });
+    // An event about a secret names it anyway.
+    let hides_relations = !first.action.starts_with("secret.");
+    let is_scoped = first.entry.is_some() || first.grant.is_some() || first.issuance.is_some();
+    let is_foreign = |value: &Value| {
+        has_moved && matches!(value.side, Side::Before)
+            || hides_relations && is_relation(&value.field)
+    };
+    let values = flatten(fields).into_iter();
+    let (foreign, mut values): (VecDeque<_>, VecDeque<_>) =
+        values.partition(|one| is_scoped && is_foreign(one));
     fill(&mut first, &mut values);
+    values.extend(foreign);
     let mut continuations: Vec<Leaf> = Vec::new();
     while !values.is_empty() {
         let previous = continuations.last().unwrap_or(&first);
@@ -268,13 +292,17 @@ impl ChangeAssembler {
 }
 
 fn append(change: &mut Change, continuation: Leaf) {
-    let fields = continuation.change.unwrap_or_default().fields;
-    let is_split = fields.last().is_some_and(|last| last.split);
-    for value in flatten(fields) {
-        push(&mut change.fields, &value);
-    }
-    if let Some(last) = change.fields.last_mut() {
-        last.split = is_split;
+    for part in continuation.change.unwrap_or_default().fields {
+        match change.fields.iter_mut().find(|one| one.field == part.field) {
+            Some(field) => {
+                let is_split = part.split;
+                flatten(vec![part])
+                    .iter()
+                    .for_each(|value| push_to(field, value));
+                field.split = is_split;
+            }
+            None => change.fields.push(part),
+        }
     }
     change.continuations = change.continuations.saturating_sub(1);
 }

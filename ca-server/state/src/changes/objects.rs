@@ -5,6 +5,7 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::operator::PERSON_SELECTOR_PREFIX;
+use mintmark_identity::workload_secret::WorkloadSecret;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
@@ -13,7 +14,9 @@ use mintmark_proto::mintmark::state::v1::{
     Authority, Entry, Grant, Role, Selector, WitnessSettings,
 };
 
+use super::relations::Budget;
 use super::{Fields, diff, values_after, values_before};
+use crate::approvals::is_remote;
 use crate::audit::WITHHELD_TOKEN;
 use crate::grants::grant_leaf_subject;
 use crate::operators::operator_leaf_subject;
@@ -145,21 +148,36 @@ pub(crate) fn entry_diff(action: &str, before: Option<&Entry>, after: Option<&En
 }
 
 impl State {
-    /// Describes what `entry.create` or `entry.update` would do with this entry.
-    pub(crate) fn entry_change(&self, actor: &Actor, action: &str, wire: &Entry) -> Change {
-        let parsed = RegistrationEntry::try_from(wire).ok().map(|mut entry| {
-            self.use_current_agent_ids(&mut entry);
-            entry
-        });
-        let after = parsed.as_ref().map_or_else(|| wire.clone(), Entry::from);
-        let id = EntryId::parse(&*wire.id).ok();
-        let before = id.and_then(|id| self.entry(&id).map(Entry::from));
-        let before = before.filter(|_| action == "entry.update");
-        let mut change = entry_diff(action, before.as_ref(), Some(&after));
-        if let Some(entry) = &parsed {
-            change.fields.extend(self.reach_of_entry(actor, entry));
+    /// Describes what `entry.create` or `entry.update` would do with these entries.
+    pub(crate) fn entry_changes<'a>(
+        &self,
+        actor: &Actor,
+        action: &str,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Vec<Change> {
+        // Other actors have no policy and no approvers, and the audit event of an entry has its own diff.
+        if !is_remote(actor) {
+            return Vec::new();
         }
-        change
+        let mut budget = Budget::default();
+        let change = |wire: &Entry| {
+            let parsed = RegistrationEntry::try_from(wire).ok().map(|mut entry| {
+                self.use_current_agent_ids(&mut entry);
+                entry
+            });
+            let after = parsed.as_ref().map_or_else(|| wire.clone(), Entry::from);
+            let id = EntryId::parse(&*wire.id).ok();
+            let before = id.and_then(|id| self.entry(&id).map(Entry::from));
+            let before = before.filter(|_| action == "entry.update");
+            let mut change = entry_diff(action, before.as_ref(), Some(&after));
+            if let Some(entry) = &parsed {
+                change
+                    .fields
+                    .extend(self.reach_of_entry(entry, &mut budget));
+            }
+            change
+        };
+        entries.into_iter().map(change).collect()
     }
 
     /// Compares a grant with the stored one that has its ID.
@@ -275,4 +293,25 @@ pub(crate) fn foreign_authority_fields(authority: &Authority) -> Fields {
         .time("not_before", authority.not_before_ms)
         .time("not_after", authority.not_after_ms)
         .text("imported_from", &authority.imported_from)
+}
+
+pub(crate) fn secret_fields(secret: &WorkloadSecret) -> Fields {
+    let WorkloadSecret {
+        // The name is the subject, the time is the event's, and access has events of its own.
+        name: _,
+        changed_at: _,
+        entry_ids: _,
+        scope,
+        owner,
+        rotate_every,
+        version,
+    } = secret;
+    Fields::default()
+        .list("scope", [scope])
+        .text("owner", owner)
+        .number(
+            "rotate_every_seconds",
+            rotate_every.map_or(0, |every| every.as_secs()),
+        )
+        .number("version", *version)
 }

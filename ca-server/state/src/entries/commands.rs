@@ -3,9 +3,9 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    CommandResult, CreateEntries, DeleteEntries, UpdateEntries,
+    Actor, CommandResult, CreateEntries, DeleteEntries, UpdateEntries,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
 
@@ -39,7 +39,7 @@ impl ReplicatedCommand for CreateEntries {
 
 impl ReviewedCommand for CreateEntries {
     fn is_critical(&self, state: &State) -> bool {
-        state.gives_power_by(self.entries.iter())
+        state.entries_give_privileges(self.entries.iter())
     }
 
     fn is_governed_by_policy(&self, _: &State) -> bool {
@@ -54,9 +54,8 @@ impl ReviewedCommand for CreateEntries {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        let leaf = |entry| state.entry_change_leaf(context, "entry.create", entry);
-        self.entries.iter().map(leaf).collect()
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        state.entry_changes(actor, "entry.create", &self.entries)
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -86,7 +85,7 @@ impl ReplicatedCommand for UpdateEntries {
 
 impl ReviewedCommand for UpdateEntries {
     fn is_critical(&self, state: &State) -> bool {
-        state.gives_power_by(updated_entries(self))
+        state.entries_give_privileges(updated_entries(self))
     }
 
     fn is_governed_by_policy(&self, _: &State) -> bool {
@@ -106,9 +105,8 @@ impl ReviewedCommand for UpdateEntries {
         Ok(revisions.flat_map(u64::to_be_bytes).collect())
     }
 
-    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        let leaf = |entry| state.entry_change_leaf(context, "entry.update", entry);
-        updated_entries(self).map(leaf).collect()
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        state.entry_changes(actor, "entry.update", updated_entries(self))
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

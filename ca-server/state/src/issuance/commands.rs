@@ -11,6 +11,8 @@ use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Intent, IssueBatc
 use crate::State;
 use crate::after_restore::AfterRestore;
 use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::approvals::allowed_action;
+use crate::changes::relations::Budget;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
 use crate::refusals::Decision;
@@ -65,15 +67,17 @@ impl ReviewedCommand for IssueBatch {
             .intents
             .iter()
             .filter(|one| matches!(one.subject, Some(Subject::AdminMint(_))));
-        let changes = mints.flat_map(|intent| {
-            let mint =
-                state.carried_out_changes(actor, Allowed::Mint(approval::MintSvid::default()));
-            mint.into_iter().map(|change| Change {
-                subject: intent.spiffe_id.clone(),
-                ..change
-            })
-        });
-        changes.collect()
+        let mut mints = mints.peekable();
+        if mints.peek().is_none() {
+            return Vec::new();
+        }
+        let mint = match allowed_action(actor) {
+            Some(Allowed::Mint(mint)) => mint,
+            _ => approval::MintSvid::default(),
+        };
+        let mut budget = Budget::default();
+        let change = |intent: &Intent| state.mint_change(&intent.spiffe_id, &mint, &mut budget);
+        mints.map(change).collect()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -85,7 +89,23 @@ impl ReviewedCommand for IssueBatch {
 /// Returns the first format in which the intent may be written to the log.
 #[must_use]
 pub fn intent_format(intent: &Intent) -> u32 {
-    let subject_format = match intent.subject {
+    // Every field is named, so that a new one does not compile until it has a format.
+    let Intent {
+        subject,
+        on_behalf_of,
+        kind: _,
+        spiffe_id: _,
+        requesting_agent: _,
+        spki_sha256: _,
+        serial: _,
+        svid_hash: _,
+        profile_version: _,
+        authority_id: _,
+        not_before_ms: _,
+        not_after_ms: _,
+        audience_sha256: _,
+    } = intent;
+    let subject_format = match subject {
         None
         | Some(
             Subject::Entry(_) | Subject::Agent(_) | Subject::Server(_) | Subject::AdminMint(_),
@@ -93,7 +113,7 @@ pub fn intent_format(intent: &Intent) -> u32 {
         Some(Subject::Operator(_)) => FORMAT_GRANTS,
         Some(Subject::Token(_) | Subject::Pod(_)) => FORMAT_WITHDRAWALS,
     };
-    match intent.on_behalf_of.is_empty() {
+    match on_behalf_of.is_empty() {
         true => subject_format,
         false => subject_format.max(FORMAT_WITHDRAWALS),
     }

@@ -77,8 +77,7 @@ impl ReviewedCommand for CreateJoinToken {
             }),
         };
         let mut changes = state.carried_out_changes(actor, derived);
-        let alias = self.alias_entry.iter();
-        changes.extend(alias.map(|entry| state.entry_change(actor, "entry.create", entry)));
+        changes.extend(state.entry_changes(actor, "entry.create", &self.alias_entry));
         changes
     }
 

@@ -315,6 +315,10 @@ fn check_dry_run_input(place: &mut Place, request: u8, body: &Body) {
     let live: Vec<_> = live.collect();
     let known = place.cluster.leaves.len();
     place.cluster.accept(alice, open(request, body.clone()));
+    let name = format!("meanwhile{request}");
+    place
+        .cluster
+        .create(entry(&name, "/node", &format!("/{name}"), &["unix:uid:1"]));
     place.cluster.sleep(1_000);
     place.approve(BOB, request);
     if let Body::AllowOnce(one) = body {
@@ -324,6 +328,13 @@ fn check_dry_run_input(place: &mut Place, request: u8, body: &Body) {
     let events = assembled(place.cluster.decoded_leaves().split_off(known));
     let tried = events.iter().filter_map(RecordedChange::from_leaf);
     let tried: Vec<_> = tried.filter(|one| one.change.governed).collect();
+    // The policy looks fields up by name.
+    let [tried, live] = [tried, live].map(|mut all| {
+        for one in &mut all {
+            one.change.fields.sort_by(|a, b| a.field.cmp(&b.field));
+        }
+        all
+    });
     assert_eq!(tried, live, "{body:?}");
 }
 
@@ -537,7 +548,11 @@ fn an_approval_covers_everyone_who_can_obtain_the_identity() {
             };
             let bob = place.actor(BOB);
             place.cluster.accept(bob, body);
-            place.approve(BOB, 1);
+            // A new entry voids it at once, so deleting the entry again does not help.
+            assert_eq!(place.request(1).state() == RequestState::Void, way < 2);
+            if way >= 2 {
+                place.approve(BOB, 1);
+            }
             assert_eq!(place.request(1).state(), outcome, "{way} {action:?}");
         }
     }
@@ -554,6 +569,105 @@ fn a_role_for_an_api_key_is_void_once_the_key_has_another_secret() {
     place.cluster.accept(bob, body);
     place.approve(BOB, 1);
     assert_eq!(place.request(1).state(), RequestState::Void);
+}
+
+#[test]
+fn a_request_shows_the_roles_that_it_gives_and_is_void_once_they_grow() {
+    let robot = format!("spiffe:id:{}", spiffe_id_text("/ci/robot"));
+    let key = format!("key:id:{}", id_from_byte(KEY));
+    let mint = Allowed::Mint(approval::MintSvid {
+        spiffe_id: spiffe_id_text("/ci/robot"),
+        ..Default::default()
+    });
+    for (holder, action) in [
+        (
+            &robot,
+            create(entry("robot", "/ci/node", "/ci/robot", &["unix:uid:1"])),
+        ),
+        (&robot, once(&mint)),
+        (&key, once(&allowed_actions().remove(6))),
+    ] {
+        let mut place = Place::new(needs(1));
+        let role = |id, role| put_grant(grant(id, &[holder], role, "/"));
+        place.cluster.accept(local_actor(), role(8, Role::Auditor));
+        place.ask(ALICE, 1, action);
+        assert!(text_of(&place, 1).contains("gives the role auditor in /"));
+        place.cluster.accept(local_actor(), role(9, Role::Admin));
+        place.approve(BOB, 1);
+        assert_eq!(place.request(1).state(), RequestState::Void);
+    }
+}
+
+#[test]
+fn workloads_that_come_and_go_under_a_node_do_not_void_its_token() {
+    let action = allowed_actions().remove(2);
+    for (change, refusal) in [
+        (
+            create(entry("job", "/node", "/job", &["unix:uid:1"])),
+            Refusal::Unspecified,
+        ),
+        (
+            Body::DeleteEntries(raft::DeleteEntries {
+                ids: vec!["db".into()],
+            }),
+            Refusal::Unspecified,
+        ),
+        (allow_secret(), Refusal::Conflict),
+    ] {
+        let mut place = approved(FORMAT_GUARDS, &action);
+        place.cluster.accept(local_actor(), change);
+        let (actor, body) = using(&mut place, &action);
+        assert_eq!(place.cluster.apply(actor, body).result.refusal(), refusal);
+    }
+}
+
+#[test]
+fn a_minted_svid_leads_to_the_workloads_of_the_node_that_it_attests() {
+    let mut place = Place::new(needs(1));
+    let host = "/spire/agent/x509pop/db-host";
+    place
+        .cluster
+        .create(entry("db", host, "/payments/db", &["unix:uid:1"]));
+    let mint = once(&Allowed::Mint(approval::MintSvid {
+        spiffe_id: spiffe_id_text("/spire-exchange/db-host"),
+        ..Default::default()
+    }));
+    let changes = place.cluster.state.changes_of(&place.actor(ALICE), &mint);
+    assert!(values_after(&changes[0], "leads_to").contains(&spiffe_id_text("/payments/db")));
+}
+
+#[test]
+fn a_batch_shares_one_budget_however_few_identities_it_finds() {
+    let mut place = Place::new(needs(1));
+    let batch = |parent: &str, path: &str, count: usize| {
+        let entry = |n| {
+            entry(
+                &format!("{}{n}", &path[1..]),
+                parent,
+                path,
+                &[&format!("unix:uid:{n}")],
+            )
+        };
+        let entries = (0..count).map(entry).collect();
+        Body::CreateEntries(raft::CreateEntries { entries })
+    };
+    place
+        .cluster
+        .accept(local_actor(), batch("/node", "/replica", 1_000));
+    let changes = place
+        .cluster
+        .state
+        .changes_of(&place.actor(ALICE), &batch("/mine", "/node", 100));
+    let is_whole = |one: &&Change| values_after(one, "leads_to_truncated").is_empty();
+    assert_eq!(changes.iter().filter(is_whole).count(), 10);
+}
+
+#[test]
+fn the_log_has_the_fields_of_a_secret() {
+    let place = furnished(FORMAT_GUARDS);
+    let mut logged = place.cluster.decoded_leaves().into_iter();
+    let created = logged.find(|leaf| leaf.action == "secret.create").unwrap();
+    assert_eq!(values_after(&created.change.unwrap(), "scope"), ["/"]);
 }
 
 /// The ways in which Carol's approval can stop counting.

@@ -82,17 +82,21 @@ async fn a_policy_refuses_or_has_others_approve_and_withdrawing_goes_on() {
         &["MM-1374", "approvals are off"],
     );
     grace.json(&["governance", "approvals", "--require", "1"]);
-    let mut waiting = grace.command(&words(&needs_approval));
-    waiting.stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut waiting = waiting.spawn().unwrap();
-    let said = BufReader::new(waiting.stderr.take().unwrap()).lines();
-    let request = said.map_while(Result::ok).find_map(|line| {
-        let (_, id) = line.trim().split_once("mintmark request approve ")?;
-        Some(id.to_owned())
-    });
-    let approved = ada.json(&["request", "approve", &request.unwrap(), "--yes"]);
-    assert_eq!(approved["state"], "done");
-    assert!(waiting.wait().unwrap().success());
+    dev.json(&["secret", "put", "password", "--file", file]);
+    let allow = format!("secret allow password spiffe://{domain}/payments/api");
+    for line in [needs_approval, allow] {
+        let mut waiting = grace.command(&words(&line));
+        waiting.stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut waiting = waiting.spawn().unwrap();
+        let said = BufReader::new(waiting.stderr.take().unwrap()).lines();
+        let request = said.map_while(Result::ok).find_map(|line| {
+            let (_, id) = line.trim().split_once("mintmark request approve ")?;
+            Some(id.to_owned())
+        });
+        let approved = ada.json(&["request", "approve", &request.unwrap(), "--yes"]);
+        assert_eq!(approved["state"], "done");
+        assert!(waiting.wait().unwrap().success());
+    }
 
     std::fs::write(file, "package mintmark\ndeny contains").unwrap();
     refused(&dev, &["policy", "set", file], 2, "MM-1201");
