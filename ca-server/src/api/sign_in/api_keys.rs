@@ -7,15 +7,15 @@ use std::time::Duration;
 use mintmark_identity::api_key::{ApiKey, ApiKeySecret, HashedSecret, SECRET_LIFETIME_MAX};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::operator::OperatorId;
-use mintmark_proto::mintmark::approval::v1::RotateKey;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::approval::v1::{CreateKey, RotateKey};
 use mintmark_proto::mintmark::raft::v1::{CreateApiKey, RevokeApiKey, RotateApiKey, command};
 use mintmark_proto::mintmark::signin::v1 as wire;
 
 use crate::policy::Permit;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::State;
+use crate::state::{FORMAT_GUARDS, State};
 
 /// Generates a secret with the given lifetime.
 fn draw(
@@ -60,16 +60,25 @@ pub async fn create_api_key(
     permit: &Permit,
     request: &wire::CreateKeyRequest,
 ) -> Result<wire::CreateKeyResponse, ApiError> {
+    let label = request.label.trim().to_owned();
+    let mut actor = permit.actor().clone();
+    if guard.consensus.read(State::format_version) >= FORMAT_GUARDS {
+        let asked_for = Allowed::CreateKey(CreateKey {
+            label: label.clone(),
+            life_seconds: request.life_seconds,
+        });
+        actor = guard.authorize_once(actor, asked_for).await?;
+    }
     let id = OperatorId::draw(&*guard.host.entropy);
     let (secret, kept) = draw(guard, id, request.life_seconds)?;
     let key = ApiKey {
         id,
-        label: request.label.trim().to_owned(),
+        label,
         secrets: vec![kept],
     };
     let key = Some((&key).into());
     let body = command::Body::CreateApiKey(CreateApiKey { key });
-    guard.propose(permit.actor().clone(), body, None).await?;
+    guard.propose(actor, body, None).await?;
     Ok(answer(&secret, &kept))
 }
 
@@ -84,9 +93,17 @@ pub async fn rotate_api_key(
 ) -> Result<wire::CreateKeyResponse, ApiError> {
     let id = request.id.parse::<OperatorId>();
     let id = id.map_err(|error| ApiError::invalid("id", error))?;
-    let asked_for = Allowed::RotateKey(RotateKey { id: id.to_string() });
+    let mut asked_for = RotateKey {
+        id: id.to_string(),
+        ..RotateKey::default()
+    };
+    // Older releases cannot decode a request that has the lifetimes.
+    if guard.consensus.read(State::format_version) >= FORMAT_GUARDS {
+        asked_for.life_seconds = request.life_seconds;
+        asked_for.overlap_seconds = request.overlap_seconds;
+    }
     let actor = guard
-        .authorize_once(permit.actor().clone(), asked_for)
+        .authorize_once(permit.actor().clone(), Allowed::RotateKey(asked_for))
         .await?;
     let (secret, kept) = draw(guard, id, request.life_seconds)?;
     let overlap = Duration::from_secs(request.overlap_seconds);
