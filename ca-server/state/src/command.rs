@@ -7,7 +7,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
@@ -127,10 +127,11 @@ pub(crate) trait ReviewedCommand {
     /// stored, so a different encoding needs a new format.
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>>;
 
-    /// Predicts the command's audit events, which are the input to the site policy.
-    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf>;
+    /// Compares each affected object before and after the command, under the action and subject of its audit event.
+    /// The site policy, approvers and the audit log all get this. It is stored, so a different result needs a new format.
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
 
-    /// Describes the command to approvers. A request without a text cannot be approved.
+    /// Describes every field of the command to approvers. A request without a text cannot be approved.
     fn approver_text(&self) -> Option<Vec<String>>;
 }
 
@@ -223,16 +224,33 @@ pub fn min_format(actor: &Actor, body: &Body) -> u32 {
 
 /// Returns the first format that has the actor's kind and every field that it sets.
 fn actor_format(actor: &Actor) -> u32 {
-    if !actor.allowed_action.is_empty() || actor.source != 0 || actor.allow_roles {
+    // Every field is named, so that a new one does not compile until it has a format.
+    let Actor {
+        kind: _,
+        spiffe_id: _,
+        node_id: _,
+        key_sha256: _,
+        approved_request,
+        policy_revision,
+        policy_approvals,
+        allowed_action,
+        source,
+        allow_roles,
+    } = actor;
+    if !allowed_action.is_empty() || *source != 0 || *allow_roles {
         return FORMAT_GUARDS;
     }
-    let is_reviewed = !actor.approved_request.is_empty()
-        || actor.policy_revision != 0
-        || actor.policy_approvals != 0;
-    match (is_reviewed, actor.kind()) {
-        (true, _) => FORMAT_WITHDRAWALS,
-        (false, Kind::Operator) => FORMAT_GRANTS,
-        (false, _) => FORMAT_FIRST,
+    if !approved_request.is_empty() || *policy_revision != 0 || *policy_approvals != 0 {
+        return FORMAT_WITHDRAWALS;
+    }
+    match actor.kind() {
+        Kind::Operator => FORMAT_GRANTS,
+        Kind::Unspecified
+        | Kind::Local
+        | Kind::Admin
+        | Kind::Agent
+        | Kind::Server
+        | Kind::Nobody => FORMAT_FIRST,
     }
 }
 

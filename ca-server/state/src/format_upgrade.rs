@@ -5,14 +5,15 @@
 //! Not here: what each format adds (`format`).
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, RaiseFormat};
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, RaiseFormat};
 
 use super::State;
 use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject};
+use super::changes::{Fields, created};
 use super::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use super::format::{FORMAT_FIRST, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
@@ -52,6 +53,9 @@ impl State {
             self.start_recording_evictions(context.now);
             self.announce_cluster_trust(context);
             self.detection.next_leaf = self.audit.frontier.size();
+        }
+        if before < FORMAT_GUARDS && body.format >= FORMAT_GUARDS {
+            self.bind_delegations_to_entries(context.now);
         }
         let subject = format!("format/{}", body.format);
         self.append_leaf(
@@ -100,8 +104,9 @@ impl ReviewedCommand for RaiseFormat {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let subject = format!("format/{}", self.format);
+        vec![created("cluster.format", subject, Fields::default())]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -2,15 +2,19 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey};
+use mintmark_proto::mintmark::approval::v1 as approval;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey,
+};
 
 use super::api_key_leaf_subject;
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::FORMAT_GRANTS;
+use crate::format::{FORMAT_GRANTS, FORMAT_GUARDS};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for CreateApiKey {
@@ -19,7 +23,7 @@ impl ReplicatedCommand for CreateApiKey {
             min_format: FORMAT_GRANTS,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
-            review: Review::Exempt,
+            review: Review::Required(self),
             after_restore: AfterRestore::TakesNothingAway,
         }
     }
@@ -31,6 +35,37 @@ impl ReplicatedCommand for CreateApiKey {
 
     fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
         state.create_api_key(context, self)
+    }
+}
+
+impl ReviewedCommand for CreateApiKey {
+    fn is_critical(&self, state: &State) -> bool {
+        state.new_key_gives_privileges(self.key.as_ref().map(|key| key.id.as_str()))
+    }
+
+    fn is_governed_by_policy(&self, state: &State) -> bool {
+        state.format_version() >= FORMAT_GUARDS
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let derived = approval::CreateKey {
+            label: self.key.clone().unwrap_or_default().label,
+            life_seconds: 0,
+        };
+        state.carried_out_changes(actor, Allowed::CreateKey(derived))
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        // Requested through `AllowOnce`, which has the text.
+        None
     }
 }
 
@@ -56,7 +91,7 @@ impl ReplicatedCommand for RotateApiKey {
 
 impl ReviewedCommand for RotateApiKey {
     fn is_critical(&self, state: &State) -> bool {
-        state.is_key_with_role(&self.id)
+        state.key_gives_privileges(&self.id)
     }
 
     fn is_governed_by_policy(&self, _: &State) -> bool {
@@ -71,8 +106,12 @@ impl ReviewedCommand for RotateApiKey {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
+        let derived = approval::RotateKey {
+            id: self.id.clone(),
+            ..Default::default()
+        };
+        state.carried_out_changes(actor, Allowed::RotateKey(derived))
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

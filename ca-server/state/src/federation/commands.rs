@@ -2,15 +2,17 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    CommandResult, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
+    Actor, CommandResult, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,
 };
+use mintmark_proto::mintmark::state::v1::BundleEndpoint;
 
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::{Fields, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
 use crate::refusals::Decision;
@@ -55,8 +57,36 @@ impl ReviewedCommand for PutFederation {
         Ok(vec![u8::from(is_known)])
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let known = state
+            .federated_domains()
+            .map(|one| &one.record)
+            .find(|one| one.trust_domain == self.trust_domain);
+        let fields = |endpoint: Option<&BundleEndpoint>, bundle: &[u8], managed_by: &str| {
+            let endpoint = endpoint.cloned().unwrap_or_default();
+            Fields::default()
+                .text("url", &endpoint.url)
+                .text("endpoint_id", &endpoint.spiffe_id)
+                .digest("bundle_sha256", bundle)
+                .text("managed_by", managed_by)
+        };
+        let old_endpoint = known.and_then(|old| old.endpoint.as_ref());
+        let before = known.map(|old| {
+            // A refresh must not void a request that leaves the bundle alone.
+            let bundle: &[u8] = if self.bundle.is_empty() {
+                &[]
+            } else {
+                &old.bundle
+            };
+            fields(old_endpoint, bundle, &old.managed_by)
+        });
+        let endpoint = self.endpoint.as_ref().or(old_endpoint);
+        let after = fields(endpoint, &self.bundle, &self.managed_by);
+        let action = match known {
+            Some(_) => "federation.update",
+            None => "federation.create",
+        };
+        vec![diff(action, &self.trust_domain, before, Some(after))]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

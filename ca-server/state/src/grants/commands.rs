@@ -3,14 +3,14 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::grant::Grant;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    CommandResult, ConfirmGrant, EnableGovernance, EndGrant, PutGrant,
+    Actor, CommandResult, ConfirmGrant, EnableGovernance, EndGrant, PutGrant,
 };
 use mintmark_proto::mintmark::state::v1 as pb;
 use prost::Message as _;
 
-use super::{grant_leaf, grant_leaf_subject};
+use super::{confirmed_grant, grant_leaf_subject};
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
@@ -59,19 +59,19 @@ impl ReviewedCommand for PutGrant {
         Ok(encoded_grant(state, id))
     }
 
-    fn policy_input(&self, state: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        let leaf = parsed_grant(self).map(|new| {
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let change = parsed_grant(self).map(|new| {
             let action = match state.grant(&new.id) {
                 Some(_) => "grant.update",
                 None => "grant.create",
             };
-            grant_leaf(context, action, &new)
+            state.grant_change(action, &pb::Grant::from(&new))
         });
-        leaf.into_iter().collect()
+        change.into_iter().collect()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![text::grant(&parsed_grant(self)?)])
+        Some(text::grant(&parsed_grant(self)?))
     }
 }
 
@@ -132,8 +132,12 @@ impl ReviewedCommand for ConfirmGrant {
         Ok(encoded_grant(state, &self.id))
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let Some(old) = self.id.parse().ok().and_then(|id| state.grant(&id)) else {
+            return Vec::new();
+        };
+        let (action, new) = confirmed_grant(old, self);
+        vec![state.grant_change(action, &pb::Grant::from(&new))]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

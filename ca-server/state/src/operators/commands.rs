@@ -2,13 +2,14 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperatorState};
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, PutOperator, SetOperatorState};
 
 use super::{operator_leaf_subject, operator_state_action};
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
+use crate::changes::{Fields, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::FORMAT_GRANTS;
 use crate::refusals::{CommandRefusal, Decision};
@@ -79,8 +80,9 @@ impl ReviewedCommand for SetOperatorState {
         Ok(vec![u8::from(operator.suspended)])
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let (action, subject) = (operator_state_action(self), operator_leaf_subject(&self.id));
+        vec![created(action, subject, Fields::default())]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -1,15 +1,19 @@
 //! Descriptions of the commands that replace authorities.
 
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
-use mintmark_proto::mintmark::raft::v1::{CommandResult, ControlReplacement, ReplaceAuthorities};
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, CommandResult, ControlReplacement, ReplaceAuthorities,
+};
 
 use super::refused_replacement_leaf;
 use crate::State;
 use crate::after_restore::AfterRestore;
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::authority_kind_name;
+use crate::changes::{Fields, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::FORMAT_AUTHORITY_REPLACEMENT;
 use crate::refusals::Decision;
@@ -51,8 +55,11 @@ impl ReviewedCommand for ReplaceAuthorities {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let fields = Fields::default()
+            .list("kinds", self.kinds().map(authority_kind_name))
+            .flag("keep_old", self.keep_old);
+        vec![created("replacement.start", "", fields)]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
@@ -101,8 +108,9 @@ impl ReviewedCommand for ControlReplacement {
         Ok(Vec::new())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        // The audit action names the order, and there is no other field.
+        Vec::new()
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {

@@ -2,10 +2,10 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::TokenIssuer;
 use mintmark_proto::mintmark::raft::v1::{
-    CommandResult, ExchangeToken, PutTokenIssuer, RemoveTokenIssuer,
+    Actor, CommandResult, ExchangeToken, PutTokenIssuer, RemoveTokenIssuer,
 };
 use prost::Message as _;
 
@@ -14,6 +14,8 @@ use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
+use crate::changes::diff;
+use crate::changes::objects::token_issuer_fields;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::FORMAT_WITHDRAWALS;
 use crate::refusals::Decision;
@@ -62,8 +64,21 @@ impl ReviewedCommand for PutTokenIssuer {
             .encode_to_vec())
     }
 
-    fn policy_input(&self, _: &State, context: &ApplyContext<'_>) -> Vec<Leaf> {
-        vec![self.audit_event(context)]
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let new = self.issuer.clone().unwrap_or_default();
+        let old = state.token_issuers().find(|one| one.name == new.name);
+        let action = match old {
+            Some(_) => "issuer.update",
+            None => "issuer.create",
+        };
+        let before = old.map(|old| token_issuer_fields(&TokenIssuer::from(old)));
+        let after = Some(token_issuer_fields(&new));
+        vec![diff(
+            action,
+            token_issuer_leaf_subject(&new.name),
+            before,
+            after,
+        )]
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
