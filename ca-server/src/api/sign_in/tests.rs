@@ -305,7 +305,7 @@ async fn a_person_lets_a_program_get_tokens_that_name_both() {
     let asked = exchange::CreateDelegationRequest {
         program: program.to_owned(),
         audience: "mail".to_owned(),
-        until_ms: 0,
+        ..Default::default()
     };
     let nobody = anonymous_request(asked.clone());
     assert!(service.create_delegation(nobody).await.is_err());
