@@ -11,7 +11,7 @@ use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::Actor;
 
 use super::event::Event;
@@ -44,6 +44,8 @@ pub(super) struct ApplyContext<'a> {
     pub(super) secret_granting_ids: OnceCell<BTreeSet<SpiffeId>>,
     /// The approval that the command uses, if it needs one.
     pub(super) approval: Option<UsedApproval>,
+    /// The changes that the command's audit events have yet to record.
+    pub(super) changes: Vec<Change>,
     /// SHA-256 of the encoded body.
     pub(super) request_sha256: [u8; 32],
     /// Canonical bytes of the leaves appended so far.

@@ -1,16 +1,21 @@
 //! Descriptions of the commands that manage and release secrets.
 
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::EntryId;
 use mintmark_identity::role::Permission;
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
-    ChangeSecretAccess, CommandResult, CreateSecret, DeleteSecret, ReleaseSecret, UpdateSecret,
+    Actor, ChangeSecretAccess, CommandResult, CreateSecret, DeleteSecret, ReleaseSecret,
+    UpdateSecret,
 };
 
 use super::{secret_access_action, secret_access_leaf_subject, secret_leaf_subject};
 use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::changes::objects::entry_fields;
+use crate::changes::{Fields, SECRETS, created};
+use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::FORMAT_WITHDRAWALS;
 use crate::refusals::Decision;
 
@@ -88,7 +93,7 @@ impl ReplicatedCommand for ChangeSecretAccess {
                 true => Permission::Register,
                 false => Permission::Unregister,
             }),
-            review: Review::Exempt,
+            review: Review::Required(self),
             after_restore: AfterRestore::Replayed(&[Withdrawal::SecretWithdrawal]),
         }
     }
@@ -100,6 +105,50 @@ impl ReplicatedCommand for ChangeSecretAccess {
 
     fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
         state.change_secret_access(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangeSecretAccess {
+    fn is_critical(&self, _: &State) -> bool {
+        false
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        self.allow
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        if !self.allow {
+            return Vec::new();
+        }
+        let subject = secret_access_leaf_subject(&self.name, &self.entry_id);
+        let mut change = created(secret_access_action(true), subject, Fields::default());
+        let id = EntryId::parse(&*self.entry_id).ok();
+        let entry = id.and_then(|id| state.entry(&id));
+        let entry = entry.map(|entry| entry_fields(&entry.into()));
+        let context = entry
+            .unwrap_or_default()
+            .text("entry_id", &self.entry_id)
+            .text(SECRETS, &self.name);
+        change.fields.extend(context.into_context());
+        vec![change]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        let (name, entry) = (&self.name, &self.entry_id);
+        self.allow.then(|| {
+            vec![format!(
+                "let the workloads of entry {entry} read the secret {name}"
+            )]
+        })
     }
 }
 
