@@ -81,6 +81,25 @@ fn a_copy_verifies_with_the_key_alone() {
 }
 
 #[test]
+fn leaves_between_two_absent_bundles_are_verified() {
+    let log = Log::new(700);
+    let folder = tempfile::tempdir().unwrap();
+    let copy = folder.path().join("log");
+    log.publish(&copy, true);
+    for bundle in ["tile/entries/000", "tile/entries/002.p/188"] {
+        std::fs::remove_file(copy.join(bundle)).unwrap();
+    }
+    let mut content = std::fs::read(copy.join("tile/entries/001")).unwrap();
+    content[30] ^= 1;
+    std::fs::write(copy.join("tile/entries/001"), content).unwrap();
+    let site = Site::serve(&copy);
+    for source in ["log", &site.url()] {
+        let verify = ["verify", source, "--vkey", &log.vkey()];
+        refused(folder.path(), &verify, 8, &["MM-3501", "leaf 256 is not"]);
+    }
+}
+
+#[test]
 fn whatever_is_altered_in_a_copy_is_named() {
     let log = Log::new(700);
     let folder = tempfile::tempdir().unwrap();

@@ -263,15 +263,10 @@ async fn verify_log(
         true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
         false => 0..0,
     };
-    // The oldest leaves are erased first, so if neither the first nor the last tile has leaves, none has.
-    let shows_any = !tiles.is_empty()
-        && (log.has_leaves(tiles.end.saturating_sub(1)).await?
-            || log.has_leaves(tiles.start).await?);
     let wanted = match source {
-        // An evidence file must contain every leaf in its range; a copy may lack some.
+        // An evidence file must contain every leaf in its range; a copy may lack any of them.
         LogSource::InMemoryFiles(_) => LeafContents::Required,
-        _ if shows_any => LeafContents::IfAvailable,
-        _ => LeafContents::Omitted,
+        _ => LeafContents::IfAvailable,
     };
     let (mut read, mut has_incident) = (0_u64, false);
     log.read(tiles, wanted, |stretch| {
