@@ -409,18 +409,24 @@ impl UpdateStream {
 
     async fn open(&self, address: Address) -> Result<OpenStream, Status> {
         let connection = self.servers.connection(&address);
-        self.open_from(connection, self.cache.current().position)
-            .await
+        let seen = {
+            let state = self.cache.current();
+            state.position.map(|at| (at, state.history_fingerprint))
+        };
+        self.open_from(connection, seen).await
     }
 
+    /// `seen` is the position to resume from, with its history fingerprint.
     async fn open_from(
         &self,
         connection: Connection,
-        seen: Option<ServerPosition>,
+        seen: Option<(ServerPosition, u64)>,
     ) -> Result<OpenStream, Status> {
+        let (seen, history_fingerprint) = seen.unzip();
         let (outgoing, messages) = mpsc::channel(OUTGOING_QUEUE_LEN);
         let begin = pb::agent_message::Begin {
             resume_from: seen.map(to_wire),
+            history_fingerprint: history_fingerprint.unwrap_or(0),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             configured_pin: self
                 .pinned_trust_domain_key

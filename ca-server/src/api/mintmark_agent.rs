@@ -399,7 +399,10 @@ fn item(outcome: Result<SignedX509, ApiError>) -> wire::issue_x509_response::Ite
     }
 }
 
-/// Returns the position from which an agent wants to resume.
-fn resume_position(begin: &wire::agent_message::Begin) -> Option<crate::state::StatePosition> {
-    begin.resume_from.as_ref().map(update::position_from_wire)
+/// Returns the point from which an agent wants to resume.
+fn resume_point(begin: &wire::agent_message::Begin) -> Option<update::ResumePoint> {
+    Some(update::ResumePoint {
+        position: update::position_from_wire(begin.resume_from.as_ref()?),
+        history_fingerprint: begin.history_fingerprint,
+    })
 }

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use ca_server::fanout::shared_update::SharedUpdateCache;
-use ca_server::fanout::update::{AgentSyncState, AgentUpdate};
+use ca_server::fanout::update::{AgentSyncState, AgentUpdate, ResumePoint};
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1::Update;
@@ -19,8 +19,8 @@ use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, PutFederation, RemoveFederation, UpdateEntries, update_entries,
 };
 use mintmark_proto::mintmark::state::v1::Entry;
-use mintmark_state::StatePosition;
 use mintmark_state::testing::*;
+use mintmark_state::{State, StatePosition};
 use proptest::prelude::*;
 
 const A: &str = "/spire/agent/test/a";
@@ -52,6 +52,19 @@ fn authorized(cluster: &TestCluster, agent: &str) -> Held {
 
 /// The first update of a stream that `agent` opens now.
 fn begin(agent: &str, seen: Option<StatePosition>, cluster: &TestCluster) -> Update {
+    let seen = seen.map(|position| resume_point(&cluster.state, position));
+    begin_at(agent, seen, cluster)
+}
+
+/// What an agent presents that followed `state` up to `position`.
+pub fn resume_point(state: &State, position: StatePosition) -> ResumePoint {
+    ResumePoint {
+        position,
+        history_fingerprint: state.history_fingerprint(position).unwrap_or(0),
+    }
+}
+
+fn begin_at(agent: &str, seen: Option<ResumePoint>, cluster: &TestCluster) -> Update {
     let (_, news) = AgentSyncState::resume(
         &cluster.state,
         SharedUpdateCache::default().get(&cluster.state),
@@ -80,6 +93,40 @@ fn create(entry: Entry) -> Body {
 fn delete(ids: &[&str]) -> Body {
     let ids = ids.iter().map(|id| (*id).to_owned()).collect();
     Body::DeleteEntries(DeleteEntries { ids })
+}
+
+#[test]
+fn an_agent_resumes_incrementally_only_on_the_history_that_it_followed() {
+    let add = |cluster: &mut TestCluster, id: &str| {
+        let new = entry(id, A, &format!("/{id}"), &["unix:uid:1"]);
+        cluster.accept(local_actor(), create(new));
+    };
+    let mut cluster = TestCluster::with_authorities();
+    add(&mut cluster, "victim");
+    let copy = cluster.state.clone();
+    add(&mut cluster, "lost");
+    let mut held = connected(&cluster, A);
+    let seen = ResumePoint {
+        position: cluster.state.position(),
+        history_fingerprint: begin(A, None, &cluster).history_fingerprint,
+    };
+    add(&mut cluster, "later");
+    assert!(!begin_at(A, Some(seen), &cluster).complete);
+    let unproven = ResumePoint {
+        history_fingerprint: 0,
+        ..seen
+    };
+    assert!(begin_at(A, Some(unproven), &cluster).complete);
+
+    // The same log indexes are used again, for other commands.
+    let mut reverted = TestCluster::with_authorities();
+    add(&mut reverted, "victim");
+    reverted.state = copy;
+    reverted.accept(local_actor(), delete(&["victim"]));
+    assert_eq!(reverted.state.position(), seen.position);
+    add(&mut reverted, "new");
+    take(&mut held, &begin_at(A, Some(seen), &reverted));
+    assert_eq!(Vec::from_iter(held.keys()), ["new"]);
 }
 
 #[test]

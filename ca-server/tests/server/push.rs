@@ -32,10 +32,11 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(agent: &Agent, resume_from: Option<wire::Position>) -> Result<Self, Status> {
+    async fn open(agent: &Agent, last: Option<&wire::Update>) -> Result<Self, Status> {
         let (send, messages) = mpsc::channel(8);
         let begin = wire::agent_message::Begin {
-            resume_from,
+            resume_from: last.and_then(|update| update.position),
+            history_fingerprint: last.map_or(0, |update| update.history_fingerprint),
             version: "test".into(),
             host: "web-1".into(),
             ..Default::default()
@@ -142,7 +143,7 @@ async fn a_broken_stream_resumes_where_it_was() {
     let theirs = entry(&server, other.id(), "/theirs").await;
     delete(&server, &theirs.id).await;
 
-    let mut stream = Stream::open(&agent, begin.position).await.unwrap();
+    let mut stream = Stream::open(&agent, Some(&begin)).await.unwrap();
     let update = stream.next().await.unwrap();
     assert!(!update.complete);
     assert_eq!(
@@ -159,11 +160,15 @@ async fn a_broken_stream_resumes_where_it_was() {
     assert!(update.bundles.is_empty() && update.defaults.is_none());
 
     let position = update.position.unwrap();
+    let at = |position| wire::Update {
+        position: Some(position),
+        ..update.clone()
+    };
     let ahead = wire::Position {
         index: position.index + 1_000_000,
         ..position
     };
-    let mut refused = Stream::open(&agent, Some(ahead)).await.unwrap();
+    let mut refused = Stream::open(&agent, Some(&at(ahead))).await.unwrap();
     let status = refused.next().await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().starts_with("MM-1309"), "{status:?}");
@@ -171,7 +176,7 @@ async fn a_broken_stream_resumes_where_it_was() {
         epoch: 0,
         index: position.index,
     };
-    let mut stream = Stream::open(&agent, Some(older)).await.unwrap();
+    let mut stream = Stream::open(&agent, Some(&at(older))).await.unwrap();
     let update = stream.next().await.unwrap();
     assert!(
         update.complete,
@@ -194,7 +199,7 @@ async fn a_restarted_server_sends_everything_anew() {
         channel: identified(&server, &agent.svid).await,
         ..agent
     };
-    let mut stream = Stream::open(&agent, begin.position).await.unwrap();
+    let mut stream = Stream::open(&agent, Some(&begin)).await.unwrap();
     let update = stream.next().await.unwrap();
     // The log may still remember what the agent has not seen; either way it ends up complete.
     assert!(update.complete || update.removed_entry_ids.is_empty());

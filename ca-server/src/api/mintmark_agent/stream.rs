@@ -15,16 +15,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::epoch_conflict::has_conflicting_epoch;
-use super::{MintmarkAgentService, resume_position};
+use super::{MintmarkAgentService, resume_point};
 use crate::fanout::acknowledgements::{ServedVersion, host_name};
 use crate::fanout::large_updates::LargeUpdatePermit;
-use crate::fanout::update::{AgentSyncState, AgentUpdate, position_from_wire, position_to_wire};
+use crate::fanout::update::{
+    AgentSyncState, AgentUpdate, ResumePoint, position_from_wire, position_to_wire,
+};
 use crate::fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription, is_stale};
 use crate::policy::{AccessDenied, AgentCaller, AgentDenial, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::state::{State, StatePosition};
+use crate::state::State;
 
 pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;
@@ -90,7 +92,7 @@ impl Session {
         mut messages: Streaming<wire::AgentMessage>,
     ) -> Result<(Box<Self>, Outgoing), Status> {
         let begin = begin(&mut messages, &service.guard).await?;
-        let resume_from = resume_position(&begin);
+        let resume_from = resume_point(&begin);
         let mut session = Box::new(Self {
             // Registered before the state is read, so that no change is missed.
             subscription: subscribe(&service.push_streams, &agent, &begin)?,
@@ -129,10 +131,11 @@ impl Session {
     }
 
     /// Sheds a complete update that could not be sent, before the work of building it.
-    fn check_room_to_open(&self, resume_from: Option<StatePosition>) -> Result<(), ApiError> {
+    fn check_room_to_open(&self, resume_from: Option<ResumePoint>) -> Result<(), ApiError> {
         let now = self.guard.host.clock.now();
         let size = self.guard.consensus.read(|state| {
-            match resume_from.is_some_and(|seen| state.events_after(seen).is_ok()) {
+            let seen = resume_from.and_then(|seen| seen.position_in(state));
+            match seen.is_some_and(|seen| state.events_after(seen).is_ok()) {
                 true => 0,
                 false => state.entry_count_of_agent(&self.agent.id, now),
             }

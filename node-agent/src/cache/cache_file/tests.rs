@@ -78,7 +78,12 @@ fn picture(state: &AgentState) -> String {
         .iter()
         .map(|held| (&held.entry, held.received_at))
         .collect();
-    let place = (state.position, state.last_update_at, state.bundle_sequence);
+    let place = (
+        state.position,
+        state.history_fingerprint,
+        state.last_update_at,
+        state.bundle_sequence,
+    );
     let rest = (&state.bundles, &state.tainted_authorities, &state.defaults);
     format!("{svids:#?} {entries:#?} {place:#?} {rest:#?}")
 }
@@ -97,6 +102,7 @@ fn one(id: &str) -> mintmark_identity::entry::RegistrationEntry {
 fn update(index: u64) -> ServerUpdate {
     ServerUpdate {
         position: ServerPosition { epoch: 1, index },
+        history_fingerprint: !index,
         ..ServerUpdate::default()
     }
 }
