@@ -103,6 +103,8 @@ pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
         sync_latency_us: links.log_sync_latency.map(micros),
         replication: replication.collect(),
         stale: guard.check_fresh().is_err(),
+        missing_audit_events: guard.consensus.missing_leaf_count(),
+        lost_audit_events: guard.consensus.lost_leaf_count(),
         ..health
     }
 }

@@ -4,7 +4,6 @@
 //! member searching for a lost leaf, which verifies it itself. On a mismatch, all fetched leaves are discarded and
 //! another member is tried. [`super::lost_leaves`] handles leaves that no member has.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +23,7 @@ use super::status::StatusWatch;
 use crate::store::StoreError;
 use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
+use crate::store::ranges::RangeSet;
 
 /// Maximum number of leaves per call.
 pub const FETCH_LEAVES_MAX: u64 = 4096;
@@ -240,8 +240,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             .machine
             .read(|state| (state.audit_size(), state.audit_root()));
         let fetched = self.leaves().unverified_ranges();
-        let mut fetched = fetched.iter().peekable();
-        let mut lost: Option<Range<u64>> = None;
+        let (mut lost, mut newly_lost) = (RangeSet::default(), RangeSet::default());
         let mut frontier = Frontier::new();
         while frontier.size() < size {
             let read = self.leaves().read_raw(frontier.size(), size, HASH_BYTES);
@@ -254,12 +253,12 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             };
             for leaf in leaves {
                 let index = frontier.size();
-                while fetched.next_if(|(_, end)| *end <= index).is_some() {}
-                if fetched.peek().is_some_and(|(start, _)| *start <= index)
-                    && is_lost_leaf_placeholder(&leaf)
-                {
-                    let first = lost.map_or(index, |lost| lost.start);
-                    lost = Some(first..index.saturating_add(1));
+                if is_lost_leaf_placeholder(&leaf) {
+                    let next = index.saturating_add(1);
+                    lost.insert(index, next);
+                    if fetched.first_within(index, next).is_some() {
+                        newly_lost.insert(index, next);
+                    }
                 }
                 frontier.push(stored_hash(&leaf));
             }
@@ -268,11 +267,10 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         if frontier.root() != root {
             return Err(BackfillError::Root);
         }
+        self.leaves().set_lost(lost);
         self.leaves().accept_fetched(size).await?;
         tracing::info!(size, "all audit leaves are here");
-        if let Some(lost) = lost {
-            self.lost.report_lost(lost);
-        }
+        self.lost.report_lost(&newly_lost);
         Ok(())
     }
 

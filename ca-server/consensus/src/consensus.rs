@@ -460,6 +460,18 @@ impl<S: ReplicatedState> Consensus<S> {
         let _ = self.0.leaf_hashes.set(hashes);
     }
 
+    /// Returns the number of audit leaves that this member cannot read until it has fetched and verified them.
+    #[must_use]
+    pub fn missing_leaf_count(&self) -> u64 {
+        self.0.machine.leaves().unreadable_count()
+    }
+
+    /// Returns the number of audit leaves that disk damage has destroyed on all members.
+    #[must_use]
+    pub fn lost_leaf_count(&self) -> u64 {
+        self.0.machine.leaves().lost_count()
+    }
+
     /// Watches the range of leaves for which only hashes remain, as of the last check.
     #[must_use]
     pub fn watch_lost_leaves(&self) -> watch::Receiver<Range<u64>> {

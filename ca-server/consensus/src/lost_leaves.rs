@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::store::StoreError;
 use crate::store::erased::{lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
+use crate::store::ranges::RangeSet;
 
 /// How long a leaf must be missing everywhere to count as lost. A restarting member may still recover it from its log.
 const LOST_AFTER: Duration = Duration::from_secs(60);
@@ -61,7 +62,7 @@ pub struct LostLeaves {
     pub leaves: LeafStore,
     /// Set once the hashes are readable.
     pub hashes: Arc<OnceLock<Arc<dyn LeafHashes>>>,
-    /// The most recent range found to be lost.
+    /// A range that covers the leaves most recently found to be lost.
     pub last_lost_range: watch::Sender<Range<u64>>,
     pub missing_period: Option<LeafGapTimer>,
 }
@@ -121,14 +122,18 @@ impl LostLeaves {
     }
 
     /// Reports that only the hashes of these leaves remain, including on this member.
-    pub fn report_lost(&self, lost: Range<u64>) {
-        tracing::error!(
-            first = lost.start,
-            last = lost.end.saturating_sub(1),
-            "the text of audit leaves is lost: no server has it any more; the log keeps their hashes, and \
-             `mintmark audit list --action audit.lost` shows which"
-        );
-        self.last_lost_range.send_replace(lost);
+    pub fn report_lost(&self, lost: &RangeSet) {
+        for (first, end) in lost.iter() {
+            tracing::error!(
+                first,
+                last = end.saturating_sub(1),
+                "the text of audit leaves is lost: no server has it any more; the log keeps their hashes, and \
+                 `mintmark audit list --action audit.lost` shows which"
+            );
+        }
+        if let Some(((start, _), (_, end))) = lost.first().zip(lost.iter().last()) {
+            self.last_lost_range.send_replace(start..end);
+        }
     }
 }
 

@@ -11,7 +11,7 @@ pub mod erased;
 mod leaf_blocks;
 mod leaf_tables;
 pub mod leaves;
-mod ranges;
+pub(crate) mod ranges;
 pub mod record;
 
 use std::path::PathBuf;

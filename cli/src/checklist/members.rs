@@ -52,6 +52,7 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
         health.disk_free_bytes,
         health.disk_size_bytes,
     ));
+    found.extend(audit_event_findings(health));
     if is_own {
         return found;
     }
@@ -64,6 +65,24 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
         found.push(found_here.fix(fix));
     }
     found
+}
+
+/// Reports audit events that a server cannot read. It finds damage only in the events that it reads.
+fn audit_event_findings(health: &Health) -> impl Iterator<Item = Finding> {
+    let (missing, lost) = (health.missing_audit_events, health.lost_audit_events);
+    let missing = (missing > 0).then(|| {
+        let what = format!("audit events are missing or damaged on this server: {missing}");
+        Finding::new("audit-events", Severity::Warning, what)
+            .with_reason("its backups and audit sinks wait for them; SVIDs are still issued")
+            .fix("keep all servers running while it fetches them. Unless the server is new or was offline, check its disk")
+    });
+    let lost = (lost > 0).then(|| {
+        let what = format!("audit events are lost on all servers: {lost}");
+        Finding::new("audit-events", Severity::Warning, what)
+            .with_reason("a disk damaged them, and only their hashes remain; the log still verifies")
+            .fix("check the disks, and keep the older backups and audit copies that still contain these events")
+    });
+    missing.into_iter().chain(lost)
 }
 
 pub fn sealed_vault_finding() -> Finding {
@@ -234,6 +253,9 @@ mod tests {
             [("disk-space", Critical)]
         );
         assert_eq!(found(|h| h.disk_size_bytes = 0, false), [], "not known");
+        let unreadable = [("audit-events", Warning)];
+        assert_eq!(found(|h| h.missing_audit_events = 512, false), unreadable);
+        assert_eq!(found(|h| h.lost_audit_events = 512, false), unreadable);
         let all_troubles = |health: &mut Health| {
             let ids = [
                 "audit-sink",

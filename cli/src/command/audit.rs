@@ -1,7 +1,7 @@
 //! `mintmark audit`: reads and verifies the log of issuances, denials and changes.
 
 use clap::{Args, Subcommand};
-use mintmark_consensus::store::erased::stored_hash;
+use mintmark_consensus::store::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_tlog::checkpoint::Checkpoint;
@@ -261,6 +261,10 @@ struct Verification {
     vkey: String,
     vkey_given: bool,
     leaves: u64,
+    /// Number of leaves for which only the hash could be verified, because they are erased or lost.
+    only_hashes: u64,
+    /// Those of them that disk damage has destroyed.
+    lost: u64,
     root: String,
     checkpoint_size: u64,
     consistency: Consistency,
@@ -315,6 +319,8 @@ async fn verify(
         vkey,
         vkey_given,
         leaves: tree.size(),
+        only_hashes: rebuilt.only_hashes,
+        lost: rebuilt.lost,
         root: hex::encode(tree.root()),
         checkpoint_size: signed.size,
         consistency,
@@ -324,10 +330,13 @@ async fn verify(
 }
 
 /// Two trees: one computed from the leaves, and one from the hashes stored with them.
+#[derive(Default)]
 struct RebuiltTrees {
     leaves: Frontier,
     recorded: Frontier,
     altered: Option<u64>,
+    only_hashes: u64,
+    lost: u64,
 }
 
 async fn rebuild(
@@ -335,11 +344,7 @@ async fn rebuild(
     info: &wire::LogInfo,
     signed: &Checkpoint,
 ) -> Result<RebuiltTrees, Failure> {
-    let mut rebuilt = RebuiltTrees {
-        leaves: Frontier::new(),
-        recorded: Frontier::new(),
-        altered: None,
-    };
+    let mut rebuilt = RebuiltTrees::default();
     let asked = wire::TailRequest {
         start: 0,
         follow: false,
@@ -381,6 +386,8 @@ impl RebuiltTrees {
         })?;
         // Only the hash remains of an erased leaf.
         let hash = stored_hash(leaf);
+        self.only_hashes += u64::from(is_erased(leaf));
+        self.lost += u64::from(is_lost_leaf_placeholder(leaf));
         let recorded = recorded
             .and_then(|h| Hash::try_from(h.as_slice()).ok())
             .unwrap_or(hash);
@@ -420,12 +427,16 @@ impl Verification {
             "signed at {} leaves, signature and root agree",
             self.checkpoint_size
         );
+        let mut verified = format!("{} leaves, each at its place", self.leaves);
+        if self.only_hashes > 0 {
+            let (erased, lost) = (self.only_hashes - self.lost, self.lost);
+            verified = format!(
+                "{verified}; only the hash is left of {erased} erased and {lost} lost ones"
+            );
+        }
         let mut fields = vec![
             ("log", self.origin.clone()),
-            (
-                "verified",
-                format!("{} leaves, each at its place", self.leaves),
-            ),
+            ("verified", verified),
             ("root", self.root.clone()),
             ("checkpoint", checkpoint),
             ("key", self.vkey.clone()),
@@ -497,11 +508,7 @@ mod tests {
 
     fn rebuilt(altered: Option<u64>) -> (RebuiltTrees, Hash) {
         let mut honest = Frontier::new();
-        let mut rebuilt = RebuiltTrees {
-            leaves: Frontier::new(),
-            recorded: Frontier::new(),
-            altered: None,
-        };
+        let mut rebuilt = RebuiltTrees::default();
         for index in 0..5 {
             let original = leaf(index);
             let hash = leaf_hash(&original);
@@ -520,6 +527,17 @@ mod tests {
             rebuilt.push(&shown, Some(&hash.to_vec())).unwrap();
         }
         (rebuilt, honest.root())
+    }
+
+    #[test]
+    fn erased_and_lost_leaves_are_counted() {
+        use mintmark_consensus::store::erased::{erase_leaf_content, lost_leaf_placeholder};
+        let (mut rebuilt, _) = rebuilt(None);
+        let erased = erase_leaf_content(&leaf(5)).unwrap();
+        for placeholder in [erased, lost_leaf_placeholder(6, 0, leaf_hash(&leaf(6)))] {
+            rebuilt.push(&placeholder, None).unwrap();
+        }
+        assert_eq!((rebuilt.only_hashes, rebuilt.lost), (2, 1));
     }
 
     #[test]
@@ -549,11 +567,7 @@ mod tests {
 
     #[test]
     fn a_leaf_at_the_wrong_place_is_named() {
-        let mut rebuilt = RebuiltTrees {
-            leaves: Frontier::new(),
-            recorded: Frontier::new(),
-            altered: None,
-        };
+        let mut rebuilt = RebuiltTrees::default();
         rebuilt.push(&leaf(0), None).unwrap();
         assert!(
             rebuilt

@@ -165,6 +165,15 @@ pub struct RecordBundleFetch {
     /// URLs that it led to
     #[prost(string, repeated, tag = "5")]
     pub redirects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// since format 7: why keys of the fetched document are not in the bundle
+    #[prost(string, repeated, tag = "6")]
+    pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A client fetched this cluster's bundle from a bundle endpoint. Since format 7.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordBundlePoll {
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
 }
 /// A new secret. Its version and time are the command's.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -215,6 +224,12 @@ pub struct ReleaseSecret {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Actor {
+    /// restricts the rights of `kind`; since format 7
+    #[prost(enumeration = "actor::Source", tag = "210")]
+    pub source: i32,
+    /// the source may assign roles and secrets; since format 7
+    #[prost(bool, tag = "211")]
+    pub allow_roles: bool,
     #[prost(enumeration = "actor::Kind", tag = "1")]
     pub kind: i32,
     /// for ADMIN, AGENT and OPERATOR
@@ -235,6 +250,9 @@ pub struct Actor {
     /// how many approvals it demands
     #[prost(uint32, tag = "106")]
     pub policy_approvals: u32,
+    /// Since format 7, for the audit log: the encoded mintmark.approval.v1.AllowOnce that this command carries out.
+    #[prost(bytes = "vec", tag = "107")]
+    pub allowed_action: ::prost::alloc::vec::Vec<u8>,
 }
 /// Nested message and enum types in `Actor`.
 pub mod actor {
@@ -294,6 +312,48 @@ pub mod actor {
             }
         }
     }
+    /// Where the content of a command comes from, if the actor only relays it.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Source {
+        Unspecified = 0,
+        /// a custom resource
+        Kubernetes = 1,
+        /// another system's data
+        Import = 2,
+    }
+    impl Source {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "SOURCE_UNSPECIFIED",
+                Self::Kubernetes => "SOURCE_KUBERNETES",
+                Self::Import => "SOURCE_IMPORT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SOURCE_UNSPECIFIED" => Some(Self::Unspecified),
+                "SOURCE_KUBERNETES" => Some(Self::Kubernetes),
+                "SOURCE_IMPORT" => Some(Self::Import),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Command {
@@ -320,7 +380,7 @@ pub struct Command {
     pub term: u64,
     #[prost(
         oneof = "command::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 200"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 40, 41, 42, 43, 46, 50, 51, 52, 53, 54, 55, 56, 70, 71, 72, 73, 74, 60, 61, 80, 81, 82, 83, 84, 85, 100, 101, 102, 103, 104, 105, 106, 107, 160, 161, 162, 163, 164, 165, 120, 121, 122, 123, 124, 130, 131, 132, 133, 134, 180, 181, 182, 183, 200, 210, 230"
     )]
     pub body: ::core::option::Option<command::Body>,
 }
@@ -502,9 +562,18 @@ pub mod command {
         RemoveFederation(super::RemoveFederation),
         #[prost(message, tag = "182")]
         RecordBundleFetch(super::RecordBundleFetch),
+        /// since format 7
+        #[prost(message, tag = "183")]
+        RecordBundlePoll(super::RecordBundlePoll),
         /// since format 5
         #[prost(message, tag = "200")]
         AppendAuthorities(super::AppendAuthorities),
+        /// since format 7
+        #[prost(message, tag = "210")]
+        RevokeJoinToken(super::RevokeJoinToken),
+        /// since format 7
+        #[prost(message, tag = "230")]
+        RecordSvidPrefix(super::RecordSvidPrefix),
     }
 }
 /// What one log entry holds: the commands that were waiting when the leader began
@@ -574,6 +643,12 @@ pub struct CreateJoinToken {
     /// optional
     #[prost(message, optional, tag = "2")]
     pub alias_entry: ::core::option::Option<super::super::state::v1::Entry>,
+}
+/// Invalidates a token that has not been used. Since format 7.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeJoinToken {
+    #[prost(bytes = "vec", tag = "1")]
+    pub token_sha256: ::prost::alloc::vec::Vec<u8>,
 }
 /// Consumes the token (if any) for exactly one key, and records the node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1102,6 +1177,18 @@ pub struct BeginEpoch {
     /// in that time
     #[prost(string, repeated, tag = "9")]
     pub revoked_authorities: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// since format 7
+    #[prost(message, repeated, tag = "10")]
+    pub bans: ::prost::alloc::vec::Vec<LostBan>,
+}
+/// A ban from the lost period. The state need not know the agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostBan {
+    #[prost(string, tag = "1")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// KIND:VALUE of the certificate that it attested with; empty: none, or unknown
+    #[prost(string, tag = "2")]
+    pub certificate_selector: ::prost::alloc::string::String,
 }
 /// An agent showed a valid SVID that this state never gave: it is behind its past.
 /// Nothing is issued until an operator begins an epoch.
@@ -1358,6 +1445,9 @@ pub struct CreateDelegation {
     pub audience: ::prost::alloc::string::String,
     #[prost(int64, tag = "3")]
     pub until_ms: i64,
+    /// since format 7; empty: the state chooses among the program's entries
+    #[prost(string, repeated, tag = "4")]
+    pub entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndDelegation {
@@ -1365,6 +1455,12 @@ pub struct EndDelegation {
     pub program: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub audience: ::prost::alloc::string::String,
+}
+/// The acting server attests nodes by SVIDs whose path has this prefix (`x509pop` in mode `spiffe`).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordSvidPrefix {
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
 }
 /// Why something was refused, as the state keeps it. The sentence that users read has this number in
 /// `ca-server/state/src/refusals.rs`.
@@ -2874,6 +2970,9 @@ pub struct LeafManifest {
     /// fetched, not yet hashed up to a known root
     #[prost(message, repeated, tag = "3")]
     pub unverified: ::prost::alloc::vec::Vec<leaf_manifest::Range>,
+    /// placeholders of leaves that no server has; only reported, and dropped by release 0.3
+    #[prost(message, repeated, tag = "4")]
+    pub lost: ::prost::alloc::vec::Vec<leaf_manifest::Range>,
 }
 /// Nested message and enum types in `LeafManifest`.
 pub mod leaf_manifest {

@@ -61,6 +61,8 @@ struct Manifest {
     end: u64,
     missing: RangeSet,
     unverified: RangeSet,
+    /// Leaves that are stored as placeholders because no member has them.
+    lost: RangeSet,
 }
 
 #[derive(Debug, Default)]
@@ -150,6 +152,8 @@ impl LeafStore {
                 }
                 Ok(Some(stored)) if is_lost_leaf_placeholder(&stored) => {
                     let mut memory = self.memory();
+                    memory.manifest.lost.remove(index, index.saturating_add(1));
+                    memory.manifest_changed = true;
                     memory.waiting.insert(index, Bytes::copy_from_slice(leaf));
                 }
                 Ok(_) => {}
@@ -250,6 +254,29 @@ impl LeafStore {
     pub fn is_complete(&self) -> bool {
         let memory = self.memory();
         memory.manifest.missing.is_empty() && memory.manifest.unverified.is_empty()
+    }
+
+    /// Returns the number of leaves that are missing or unverified.
+    #[must_use]
+    pub fn unreadable_count(&self) -> u64 {
+        let manifest = &self.memory().manifest;
+        manifest
+            .missing
+            .count()
+            .saturating_add(manifest.unverified.count())
+    }
+
+    /// Returns the number of leaves that no member has any more.
+    #[must_use]
+    pub fn lost_count(&self) -> u64 {
+        self.memory().manifest.lost.count()
+    }
+
+    /// Records all leaves that are stored as placeholders of lost ones. The next flush makes the record durable.
+    pub fn set_lost(&self, lost: RangeSet) {
+        let mut memory = self.memory();
+        memory.manifest.lost = lost;
+        memory.manifest_changed = true;
     }
 
     /// Stores fetched leaves, which stay unreadable until [`LeafStore::accept_fetched`]. Ignores leaves that are not
@@ -452,7 +479,14 @@ impl LeafStore {
             let Some(leaf) = stored.leaves.remove(&index) else {
                 let error = stored.damaged.remove(&index);
                 let lost = std::iter::once(index).chain(stored.damaged.into_keys());
-                lost.for_each(|index| self.memory().lose(index));
+                let newly_damaged = self.memory().lose(lost);
+                for (first, end) in newly_damaged.iter() {
+                    tracing::error!(
+                        first,
+                        at_least = end.saturating_sub(first),
+                        "audit leaves are damaged on this disk; fetching them from the other servers"
+                    );
+                }
                 return Err(error.unwrap_or_else(|| StoreError::Missing {
                     file: LEAVES_FILE,
                     record: format!("leaves/{index}"),
@@ -493,20 +527,24 @@ impl LeafRanges {
         }
     }
 
-    /// Marks a damaged or unreadable leaf as missing.
-    fn lose(&mut self, index: u64) {
-        let next = index.saturating_add(1);
+    /// Marks damaged or unreadable leaves as missing. Returns the ranges to log: a scan may find one leaf at a time, so
+    /// leaves that only extend a gap are left out.
+    fn lose(&mut self, indexes: impl Iterator<Item = u64>) -> RangeSet {
         let manifest = &mut self.manifest;
-        if index >= manifest.end || manifest.missing.first_within(index, next).is_some() {
-            return;
+        let damaged = indexes.filter(|index| *index < manifest.end);
+        let damaged = RangeSet::from_pairs(damaged.map(|index| (index, index.saturating_add(1))));
+        let mut new_gaps = RangeSet::default();
+        for (start, end) in damaged.iter() {
+            let (before, next) = (start.saturating_sub(1), start.saturating_add(1));
+            if manifest.missing.first_within(before, next).is_none() {
+                new_gaps.insert(start, end);
+            }
+            manifest.unverified.remove(start, end);
+            manifest.lost.remove(start, end);
+            manifest.missing.insert(start, end);
+            self.manifest_changed = true;
         }
-        tracing::error!(
-            index,
-            "an audit leaf is damaged on this disk; fetching it from the other servers"
-        );
-        manifest.unverified.remove(index, next);
-        manifest.missing.insert(index, next);
-        self.manifest_changed = true;
+        new_gaps
     }
 }
 
@@ -530,6 +568,7 @@ impl Manifest {
             end: self.end,
             missing: ranges(&self.missing),
             unverified: ranges(&self.unverified),
+            lost: ranges(&self.lost),
         }
         .encode_to_vec()
     }
@@ -543,6 +582,23 @@ impl Manifest {
             end: manifest.end,
             missing: ranges(manifest.missing),
             unverified: ranges(manifest.unverified),
+            lost: ranges(manifest.lost),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_is_logged_once_per_gap() {
+        let mut leaves = LeafRanges::default();
+        leaves.manifest.end = 1_000;
+        let logged = leaves.lose((0..256).chain(512..768));
+        assert_eq!(logged, RangeSet::from_pairs([(0, 256), (512, 768)]));
+        assert!(leaves.lose(100..101).is_empty());
+        assert!(leaves.lose(256..257).is_empty());
+        assert_eq!(leaves.manifest.missing.count(), 513);
     }
 }

@@ -22,6 +22,13 @@ impl RangeSet {
         self.0.is_empty()
     }
 
+    /// Returns the number of indices in the set.
+    pub fn count(&self) -> u64 {
+        self.iter()
+            .map(|(start, end)| end.saturating_sub(start))
+            .sum()
+    }
+
     pub fn first(&self) -> Option<(u64, u64)> {
         self.0.first().copied()
     }

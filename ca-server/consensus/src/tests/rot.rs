@@ -100,6 +100,11 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
         ),
         "{absent:?}"
     );
+    let counts = |cluster: &Cluster| {
+        let second = &cluster.nodes[&2].consensus;
+        (second.missing_leaf_count() > 0, second.lost_leaf_count())
+    };
+    assert_eq!(counts(&cluster), (true, 0));
     tokio::time::sleep(Duration::from_secs(60)).await;
     for node in 1..=3 {
         let found = cluster.nodes[&node].consensus.watch_lost_leaves();
@@ -115,6 +120,9 @@ async fn a_leaf_that_rotted_everywhere_is_replaced_by_its_hash_and_no_other_is()
             }
         }
     }
+    assert_eq!(counts(&cluster), (false, 1));
+    restart_with_rot(&mut cluster, 2, &[]).await;
+    assert_eq!(counts(&cluster), (false, 1), "the loss is still reported");
 }
 
 #[tokio::test(start_paused = true)]
