@@ -165,7 +165,10 @@ pub async fn check_no_server_runs(
     );
     Err(Failure::new("MM-3554", Exit::Conflict, what)
         .with_reason("there would be two clusters with the same identities")
-        .with_next_step("let a new server join instead: `mintmark token server`. To give up that server, stop it first"))
+        .with_next_step(
+            "if the cluster has lost its quorum, stop every remaining server, including non-voters, and repeat this \
+             command. If it still has a quorum, let a new server join instead: `mintmark token server`",
+        ))
 }
 
 pub fn restore_failure(error: &RestoreError) -> Failure {
