@@ -10,6 +10,7 @@ mod join_tokens;
 mod lookup;
 mod responses;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mintmark_attestation::server_pod::ServerPodVerifier;
@@ -19,7 +20,9 @@ use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
-use mintmark_proto::mintmark::raft::v1::{RevokeAuthority, RevokeJoinToken, TaintAuthority, command};
+use mintmark_proto::mintmark::raft::v1::{
+    RevokeAuthority, RevokeJoinToken, TaintAuthority, command,
+};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_runtime::hardening::open_files_max;
 use mintmark_vault::keyring::Keyring;
@@ -202,14 +205,20 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::GetClusterStatus)
             .await?;
-        let commit_probe = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
-            true => Some(self.commit_prober.probe().await),
-            false => None,
+        let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
+            true => {
+                // A server that has just frozen still counts as reachable for some seconds.
+                let reachable = self.guard.consensus.reachable_members();
+                let frozen = Box::pin(self.guard.consensus.unreachable_among(&reachable));
+                let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
+                (Some(probe), frozen)
+            }
+            false => (None, BTreeSet::new()),
         };
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
         let mut turn = self.guard.acquire_query_slot(&caller).await;
-        let mut status = turn.run_timed(|| self.status());
+        let mut status = turn.run_timed(|| self.status_with_unreachable(&frozen));
         if commit_probe.as_ref().is_some_and(|probe| !probe.committed) {
             for member in &mut status.members {
                 member.issuing = false;
@@ -373,7 +382,10 @@ impl wire::cluster_server::Cluster for ClusterService {
         &self,
         request: Request<wire::ExplainAccessRequest>,
     ) -> Result<Response<wire::ExplainAccessResponse>, Status> {
-        let (caller, permit) = self.guard.authorize(&request, Action::ExplainAccess).await?;
+        let (caller, permit) = self
+            .guard
+            .authorize(&request, Action::ExplainAccess)
+            .await?;
         let query = access::AccessQuery::from_wire(request.get_ref())?;
         let explain = |state: &State| query.run(&permit.view(state));
         let response = self.guard.read_with_query_slot(&caller, explain).await?;
@@ -466,6 +478,11 @@ impl ClusterService {
     /// Returns the cluster's status as seen by this server.
     #[must_use]
     pub fn status(&self) -> wire::Status {
+        self.status_with_unreachable(&BTreeSet::new())
+    }
+
+    /// Like [`Self::status`], with members that have just failed to respond.
+    fn status_with_unreachable(&self, unreachable: &BTreeSet<u64>) -> wire::Status {
         let consensus = &self.guard.consensus;
         let healths = consensus.member_health();
         let own = LocalStatus {
@@ -475,7 +492,7 @@ impl ClusterService {
             health: health::with_current_figures(&self.guard, healths.own_health()),
             health_of_others: healths.other_members_health(),
             now: self.guard.host.clock.now(),
-            reachable_members: consensus.reachable_members(),
+            reachable_members: &consensus.reachable_members() - unreachable,
             diverged_member_count: consensus.diverged_member_count(),
             common_format_version: format::common_format_version(consensus),
             format_by_server: format::format_of_each_server(consensus),

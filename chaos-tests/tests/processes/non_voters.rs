@@ -140,3 +140,41 @@ fn a_non_voter_issues_nothing_without_the_voters_and_can_recover_the_cluster() {
         [true, false]
     );
 }
+
+#[test]
+fn a_frozen_non_voter_is_reported_at_once_and_holds_up_a_rotation_until_it_is_removed() {
+    let mut cluster = init_cluster::start_cluster(&[VOTER]);
+    join(&mut cluster, "edge", &["--non-voter"]);
+    let voter = machine(&cluster, VOTER);
+    voter.is_rid_of("quorum");
+    let _frozen = Frozen::new(cluster.pid("edge"));
+    let findings = voter.findings();
+    let quorum = findings.iter().find(|one| one["id"] == "quorum").unwrap();
+    assert_eq!(quorum["severity"], "warning", "{quorum}");
+
+    voter.runs("mintmark authority rotate --kind x509");
+    let rotation = || voter.runs("mintmark authority rotate --status");
+    let blocked = wait::wait_until("the rotation names the server", WAIT_MAX, || {
+        Some(rotation()).filter(|shown| shown.contains("no answer from edge"))
+    });
+    assert!(!blocked.contains("to end by"), "{blocked}");
+    voter.runs(blocked.split('`').nth(1).unwrap());
+    wait::wait_until("the rotation continues", WAIT_MAX, || {
+        (!rotation().contains("server/2")).then_some(())
+    });
+}
+
+#[test]
+fn a_surviving_non_voter_is_stopped_before_a_voter_recovers_the_cluster() {
+    let mut cluster = init_cluster::start_cluster(&[VOTER]);
+    join(&mut cluster, "edge", &["--non-voter"]);
+    cluster.stop(VOTER);
+    let recover = "mintmark cluster recover --config server.toml --accept-lost-denials";
+    let refused = machine(&cluster, VOTER).fails(recover);
+    let (first_advice, _) = refused.split_once("token server").unwrap();
+    assert!(first_advice.contains("including non-voters"), "{refused}");
+    cluster.stop("edge");
+    machine(&cluster, VOTER).runs(recover);
+    cluster.start(VOTER);
+    cluster.wait_until_issuing(Some(VOTER));
+}

@@ -1,7 +1,8 @@
 //! Pure checks that enough servers are reachable.
 //!
 //! The advice for an unreachable server is always to start it, never to remove it. The check cannot tell whether it is
-//! permanently lost, and `mintmark cluster remove` would destroy one that is only down.
+//! permanently lost, and `mintmark cluster remove` would destroy one that is only down. Removal is mentioned only
+//! for non-voters, which the quorum does not need.
 
 use std::path::Path;
 
@@ -54,15 +55,27 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     }
     let why = match spare {
         _ if silent_voters.is_empty() => {
-            "the quorum is not affected, and agents use the other servers"
+            "the quorum is not affected, and agents use the other servers; but CA rotation, key replacement, the end of \
+             an upgrade and the erasure of audit events wait for every server"
         }
-        1 => "when one more fails, nothing is issued any more",
-        _ => "the more servers are down, the fewer may still fail",
+        1 => {
+            "when one more fails, nothing is issued any more; and CA rotation waits for every server"
+        }
+        _ => {
+            "the more servers are down, the fewer may still fail; and CA rotation waits for every server"
+        }
     };
+    let mut fix = start(&silent, path);
+    let non_voter = silent.iter().find(|one| one.non_voter);
+    if let Some(Member { name, node_id, .. }) = non_voter.filter(|_| silent_voters.is_empty()) {
+        fix = format!(
+            "{fix}. Only if {name} is permanently lost: `mintmark cluster remove {node_id}`"
+        );
+    }
     let what = format!("no answer from {}", names(&silent));
     Finding::new("quorum", Severity::Warning, what)
         .with_reason(why)
-        .fix(start(&silent, path))
+        .fix(fix)
 }
 
 /// Returns the finding for a failed commit despite enough reachable voters.
@@ -187,6 +200,17 @@ mod tests {
         assert_eq!(few.what, "there is only one voting server");
         let enough = servers(&cluster(3, 1, &[]));
         assert_eq!(enough.what, "there are 3 voting servers and 1 non-voting");
+    }
+
+    #[test]
+    fn an_unreachable_server_holds_up_rotation_and_only_a_non_voter_is_offered_for_removal() {
+        let found = |silent: &[u64]| quorum_of(&cluster(3, 1, silent));
+        assert!(found(&[4]).fix.ends_with("`mintmark cluster remove 4`"));
+        for silent in [&[4][..], &[2], &[2, 4]] {
+            let found = found(silent);
+            assert!(found.why.contains("CA rotation"), "{found:?}");
+            assert_eq!(found.fix.contains("remove"), silent == [4], "{found:?}");
+        }
     }
 
     #[test]

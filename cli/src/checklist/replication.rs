@@ -51,7 +51,9 @@ fn lag(figures: ReplicationFigures, is_stalled: bool) -> Option<Finding> {
         return None;
     }
     if !is_stalled && entries <= LAG_MAX_ENTRIES {
-        return Some(Finding::ok("replication", figures.to_string()));
+        // A leader of release 0.3 reports nothing, and its own lag is zero by definition.
+        let is_measured = figures.round_trip_ms.or(figures.sync_latency_ms).is_some();
+        return is_measured.then(|| Finding::ok("replication", figures.to_string()));
     }
     let what = format!("the server is behind the leader: {figures}");
     let finding = Finding::new("replication", Severity::Warning, what);
@@ -102,11 +104,14 @@ mod tests {
         let severity = |replication_lag_entries, is_stalled| {
             let figures = ReplicationFigures {
                 replication_lag_entries,
+                round_trip_ms: Some(1.0),
                 ..ReplicationFigures::default()
             };
             lag(figures, is_stalled).map(|finding| finding.severity)
         };
         assert_eq!(severity(None, false), None);
+        let older_leader = findings(&Member::default(), &Status::default());
+        assert!(older_leader.is_empty(), "{older_leader:?}");
         assert_eq!(severity(Some(0), true), None);
         assert_eq!(severity(Some(4), true), Some(Severity::Warning));
         assert_eq!(severity(Some(4), false), Some(Severity::Ok));

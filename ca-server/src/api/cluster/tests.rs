@@ -322,7 +322,7 @@ async fn authorities_follow_each_other_without_anybody_asking() {
     })
     .await;
     let service = ClusterService::from(&fixture.context);
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for _ in 0..200 {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         let now = fixture.context.host.clock.now();

@@ -81,6 +81,9 @@ struct ReplacementDocument {
     ended_at: Option<String>,
     keep_old: bool,
     parts: Vec<PartDocument>,
+    /// Unreachable servers that the rotation waits for. While there are any, `expected_by` does not hold.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    blocked_by: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -122,7 +125,7 @@ pub async fn run(
     if args.wait && (replacement.ended_at_ms == 0 || is_cut_off) {
         return wait(replacement, context).await;
     }
-    show(&replacement, context)
+    show(&replacement, context).await
 }
 
 async fn start(
@@ -194,7 +197,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
     if now.aborted {
         return Err(ended_otherwise("the rotation was aborted"));
     }
-    show(&now, context)
+    show(&now, context).await
 }
 
 async fn look(context: &Context) -> Result<Option<wire::Replacement>, Failure> {
@@ -215,7 +218,32 @@ fn malformed() -> Failure {
     invalid_response_error("the server's answer has no rotation")
 }
 
-fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failure> {
+/// Returns the unreachable servers that a running rotation waits for.
+async fn blocking_servers(replacement: &wire::Replacement, context: &Context) -> Vec<wire::Member> {
+    if state_name(replacement) != "running" {
+        return Vec::new();
+    }
+    // The rotation itself is already known, and is shown even if this request fails.
+    let Ok(channel) = context.args.connect_server(&context.host).await else {
+        return Vec::new();
+    };
+    let mut client = ClusterClient::new(channel);
+    let status = send_request(
+        "get the status",
+        client.get_status(wire::GetStatusRequest {}),
+    )
+    .await;
+    let mut members = status.map(|status| status.members).unwrap_or_default();
+    members.retain(|member| {
+        let name = format!("server/{}", member.node_id);
+        let mut parts = replacement.parts.iter();
+        member.silent && parts.any(|part| part.waiting_for.contains(&name))
+    });
+    members
+}
+
+async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failure> {
+    let blocking = Box::pin(blocking_servers(replacement, context)).await;
     let parts = replacement.parts.iter().map(|part| PartDocument {
         kind: kind_name(part.kind()),
         phase: phase_name(part.phase()),
@@ -232,6 +260,7 @@ fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failur
         ended_at: format_optional_unix_millis(replacement.ended_at_ms),
         keep_old: replacement.keep_old,
         parts: parts.collect(),
+        blocked_by: blocking.iter().map(|one| one.name.clone()).collect(),
     };
     let mut fields = vec![
         ("rotation", document.state.to_owned()),
@@ -240,6 +269,15 @@ fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failur
     fields.extend(document.ended_at.clone().map(|at| ("ended", at)));
     for part in &replacement.parts {
         fields.push((kind_name(part.kind()), doing(part, replacement)));
+    }
+    if let Some(wire::Member { name, node_id, .. }) = blocking.first() {
+        let names = document.blocked_by.join(", ");
+        fields.push(("expected", format!("unknown: no answer from {names}")));
+        let next = format!(
+            "start {name}. Only if it is permanently lost, remove it: `mintmark cluster remove {node_id}`"
+        );
+        fields.push(("next", next));
+        return context.output.print_item(&document, &fields);
     }
     let last = replacement
         .parts
