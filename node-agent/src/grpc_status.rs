@@ -9,7 +9,7 @@ use mintmark_proto::any::to_any;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
 use mintmark_runtime::error_text::append_causes;
 use prost::{Message, Name};
-use rustls::{CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error};
 use tonic::{Code, Status};
 
 use crate::{cache::state::AgentDenial, code};
@@ -94,6 +94,15 @@ pub fn is_server_unverified(status: &Status) -> bool {
 #[must_use]
 pub fn is_certificate_rejected(status: &Status) -> bool {
     matches!(tls_error(status), Some(Error::AlertReceived(_)))
+}
+
+/// Returns true if the server ended the handshake because it has no certificate to present.
+#[must_use]
+pub fn is_server_without_certificate(status: &Status) -> bool {
+    matches!(
+        tls_error(status),
+        Some(Error::AlertReceived(AlertDescription::AccessDenied))
+    )
 }
 
 /// Returns the TLS error that caused a call to fail, if any.
@@ -302,6 +311,18 @@ pub(crate) mod tests {
     /// The status of a request that a server shed.
     pub(crate) fn overloaded(delay: Duration) -> Status {
         with_hint(OVERLOADED_CODE, delay)
+    }
+
+    #[test]
+    fn a_server_without_a_certificate_is_not_said_to_deny_access() {
+        use mintmark_identity::entropy::SystemEntropy;
+        use mintmark_runtime::request_id::RequestId;
+        let alert = Error::AlertReceived(AlertDescription::AccessDenied);
+        let status = Status::from_error(Box::new(io::Error::other(alert)));
+        let id = RequestId::draw(&SystemEntropy);
+        let error = crate::issuer::IssueError::from_status(&status, id);
+        assert!(error.is_temporary(), "{error}");
+        assert!(error.message.contains("quorum"), "{error}");
     }
 
     #[test]

@@ -35,7 +35,7 @@ mod stream_limiter;
 /// How long a first message waits for SVIDs that are still being issued, when others are there.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
 /// How long it waits for the first identity, unless issuance has failed. Clients use the first SVID by
-/// default, so a message without it gives them another identity.
+/// default, so a message without it gives them another identity. A caller without any SVID waits this long for an error.
 const DEFAULT_IDENTITY_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a workload attestation remains valid for serving a response.
@@ -348,6 +348,9 @@ impl<R: MessageRenderer> StateFollower<R> {
         let identities = self.local_api.identities_for(&state, &self.caller)?;
         if self.render.needs_svids() {
             self.local_api.request_svids(&mut self.want, &identities);
+            if self.last.is_none() && identities.iter().all(|one| one.svid.is_none()) {
+                return self.wait_for_first_svid(&identities);
+            }
             if let Some(until) = self.first_message_delay(&identities) {
                 return Ok(RenderOutcome::Waiting(until));
             }
@@ -359,6 +362,22 @@ impl<R: MessageRenderer> StateFollower<R> {
             return Ok(RenderOutcome::Nothing);
         }
         Ok(RenderOutcome::Message(message, serials(&identities)))
+    }
+
+    /// Ends the stream with the cause if issuance has failed for longer than an election or a restart takes.
+    fn wait_for_first_svid(
+        &self,
+        identities: &[WorkloadIdentity],
+    ) -> Result<RenderOutcome<R::Message>, Status> {
+        let (cache, now) = (&self.local_api.cache, tokio::time::Instant::now());
+        let mut ids = identities.iter().map(|one| &one.entry.entry.id);
+        match ids.find_map(|id| cache.last_failed_attempt(id)) {
+            Some(failure) if now >= self.opened_at + DEFAULT_IDENTITY_GRACE => {
+                Err(grpc_status::svid_not_ready(&failure.problem))
+            }
+            // A failed issuance wakes no stream.
+            _ => Ok(RenderOutcome::Waiting(now + PENDING_GRACE)),
+        }
     }
 
     /// When to check again, if the first message should wait for SVIDs that are being issued.

@@ -445,3 +445,32 @@ async fn a_first_message_waits_longer_for_the_default_identity_unless_its_issuan
     let mut offline = scene.stream().await;
     assert_eq!(next(&mut offline).await.unwrap().0, ["app-100"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_without_any_svid_learns_why_issuance_keeps_failing() {
+    let scene = Scene::new();
+    let (cache, app) = (&scene.surface.cache, EntryId::parse("app").unwrap());
+    let mut served = scene.stream().await;
+    next(&mut served).await.unwrap();
+    cache.update(|state| state.drop_svid(&app));
+    let failure = crate::cache::rotation_plan::FailedIssuance {
+        failures: 1,
+        is_renewal: false,
+        failed_at: at_second(150),
+        retry_at: at_second(151),
+        problem: "no leader".to_owned(),
+        is_temporary: true,
+        arrival_number: 0,
+    };
+    cache.with_progress(|progress| progress.attempts.insert(app, failure));
+    let mut stream = scene.stream().await;
+    let early = tokio::time::timeout(3 * PENDING_GRACE, stream.next()).await;
+    assert!(early.is_err(), "a short outage is waited out");
+    let end = next(&mut stream).await.unwrap_err();
+    assert_eq!(end.code(), Code::Unavailable);
+    assert!(end.message().ends_with("no leader (MM-2009)"), "{end:?}");
+    assert!(
+        is_silent(&mut served).await,
+        "established streams stay open"
+    );
+}
