@@ -61,6 +61,13 @@ pub struct ListenerLimits {
 }
 
 impl ListenerLimits {
+    /// The largest effective value of `limits.handshakes`, if the configured one is above it.
+    #[must_use]
+    pub fn exceeded_handshakes_max(&self) -> Option<usize> {
+        let effective = self.resolve(usize::MAX).max_handshakes;
+        (self.handshakes? > effective).then_some(effective)
+    }
+
     /// The limits of a process that has file descriptors for `room` connections.
     #[must_use]
     pub fn resolve(&self, room: usize) -> ConnectionLimits {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use ca_server::app::was_admitted;
 use ca_server::config::Config;
 use ca_server::config::checked::{JoinConfig, JoinSecret};
+use ca_server::config::limits::{CONNECTIONS, HANDSHAKES};
 use ca_server::config::sinks::SinkTarget;
 use mintmark_runtime::config::ConfigFormat;
 use mintmark_runtime::disk::Disk;
@@ -16,10 +17,14 @@ use super::{Finding, Severity};
 use crate::service::{DaemonRole, is_systemd_service, systemd_read_write_paths};
 use crate::shell::{quote, quote_path};
 
+/// Fewer connections are too few even for a small fleet: an agent holds several while it renews its SVID.
+const CONNECTIONS_MIN: usize = 64;
+
 /// Returns the findings that need no running server.
 pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec<Finding> {
     let path = &absolute(path);
     let mut findings = vec![kek(config, path, disk), address(config)];
+    findings.extend(limit_settings(config));
     findings.extend(kubernetes(config, disk));
     findings.extend(machine_authorities(config, disk));
     findings.extend(own_secrets(config, disk));
@@ -134,6 +139,27 @@ fn new_place(state: &Path, path: &Path) -> PathBuf {
         Some(folder) if !folder.starts_with(state) => folder.join(named(path.file_stem())),
         _ => Path::new("/etc/mintmark").join(named(state.file_name())),
     }
+}
+
+/// Checks for limits that have no effect or lock agents out.
+fn limit_settings(config: &Config) -> impl Iterator<Item = Finding> {
+    let limits = config.limits.listener;
+    let too_few = limits.connections.filter(|count| *count < CONNECTIONS_MIN);
+    let too_few = too_few.map(|count| {
+        let what = format!("{CONNECTIONS} is only {count}");
+        Finding::new("limit-settings", Severity::Warning, what)
+            .with_reason("every agent and remote command needs a connection, and the others are refused")
+            .fix(format!("remove the setting, or allow two for each agent and at least: {CONNECTIONS} = {CONNECTIONS_MIN}"))
+    });
+    let ineffective = limits.exceeded_handshakes_max().map(|max| {
+        let what = format!("{HANDSHAKES} is more than two thirds of {CONNECTIONS}");
+        Finding::new("limit-settings", Severity::Warning, what)
+            .with_reason(
+                "the server uses the lower limit, so that connected agents keep their share",
+            )
+            .fix(format!("raise {CONNECTIONS}, or set: {HANDSHAKES} = {max}"))
+    });
+    too_few.into_iter().chain(ineffective)
 }
 
 /// Checks for missing kubeconfig files. The server starts without them, but attests none of that cluster's nodes.
@@ -357,6 +383,25 @@ mod tests {
         let mended: String = keys.iter().zip(1..).map(set).collect();
         let mended = found(&format!("{listens}{mended}"));
         assert_eq!(mended.severity, Severity::Ok, "{mended:?}");
+    }
+
+    #[test]
+    fn contradictory_limits_are_named_until_they_are_set_as_advised() {
+        let found = |setting: &str| {
+            let text = format!(
+                "trust_domain = 'example.org'\ndata_dir = '/data'\nlisten.api = '127.0.0.1:1'\n\
+                 listen.peer = '127.0.0.1:2'\n{setting}"
+            );
+            let file = Path::new("server.toml");
+            let raw: RawConfig = parse(&text, ConfigFormat::Toml, file).unwrap();
+            let findings = check_server_config(&raw.check(&|_| None).unwrap(), file, &OsDisk);
+            findings.into_iter().find(|one| one.id == "limit-settings")
+        };
+        assert_eq!(found(""), None);
+        for setting in ["limits.handshakes = 999999", "limits.connections = 1"] {
+            let advice = found(setting).unwrap().fix;
+            assert_eq!(found(advice.rsplit(": ").next().unwrap()), None, "{advice}");
+        }
     }
 
     #[test]
