@@ -89,16 +89,17 @@ impl State {
             0
         };
         let silent = waiting.iter().filter(|party| party.until.is_some()).count();
-        let partners_ready = scene
-            .successor
-            .filter(|_| {
-                matches!(
-                    scene.phase,
-                    ReplacementPhase::Prepare | ReplacementPhase::Activate
-                )
-            })
-            .and_then(|next| self.earliest_activation_for_partners(next, now))
-            .filter(|ready| now < *ready);
+        let partners_ready = match (scene.phase, scene.successor) {
+            (ReplacementPhase::Taint | ReplacementPhase::Done, _) => None,
+            (_, Some(next)) => self.earliest_activation_for_partners(next, now),
+            // The successor does not exist yet. Assume that it shares the active authority's upstream root, if any.
+            (_, None) => self.active_authority(kind).and_then(|active| {
+                let mut next = active.clone();
+                next.published_at_ms = 0;
+                self.earliest_activation_for_partners(&next, now)
+            }),
+        };
+        let partners_ready = partners_ready.filter(|ready| now < *ready);
         let expected_completion = match scene.phase {
             ReplacementPhase::Done => Timestamp::from_unix_millis(replacement.ended_at_ms),
             ReplacementPhase::Taint => self.withdrawn_by(&scene, &waiting, now),

@@ -103,6 +103,18 @@ fn a_rotation_waits_three_refresh_periods_only_if_a_partner_polls() {
 }
 
 #[test]
+fn the_expected_end_of_a_rotation_includes_the_wait_from_the_start() {
+    let mut cluster = polled();
+    let body = ReplaceAuthorities {
+        kinds: vec![X509.into()],
+        keep_old: false,
+    };
+    cluster.accept(local_actor(), Body::ReplaceAuthorities(body));
+    let progress = cluster.state.replacement_progress(cluster.timestamp());
+    assert!(progress[0].expected_completion.unix_millis() >= cluster.now + 15 * MINUTE);
+}
+
+#[test]
 fn before_the_upgrade_is_finished_a_rotation_waits_if_the_cluster_federates() {
     let mut cluster = cluster_of_format(FORMAT_WITHDRAWALS);
     cluster.refuse(server_actor(1), poll("192.0.2.1"), Refusal::Format);
