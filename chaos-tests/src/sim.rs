@@ -15,6 +15,7 @@ pub mod faults;
 pub mod machine;
 pub mod network;
 pub mod operator;
+pub mod partner;
 pub mod plan;
 pub mod power_cuts;
 pub mod remote_operator;

@@ -1,9 +1,7 @@
-//! What makes a cluster safe, one finding for each point: `mintmark doctor` tells all of them, `mintmark init` those
-//! that are not fulfilled yet.
+//! Health and security checks, with one finding per check. `mintmark doctor` prints all findings, and `mintmark init`
+//! the open ones.
 //!
-//! Always: the identifiers of findings are stable; both commands find the same, and whoever follows the advice of a finding
-//! clears it.
-//! Not here: which daemons there are (`command/doctor.rs`).
+//! Finding IDs are stable. Both commands reach the same results, and following a finding's advice clears it.
 
 mod agent;
 pub mod agent_files;
@@ -49,7 +47,7 @@ use crate::output::TableRow;
 use crate::service::DaemonRole;
 use crate::shell::quote_path;
 
-/// How a backup is made.
+/// The commands that create a backup.
 pub const BACKUP_INSTRUCTIONS: [&str; 2] = [
     "recipient=$(mintmark backup keygen backup.key -o name)",
     "mintmark backup create cluster.backup --recipient $recipient",
@@ -81,27 +79,26 @@ impl Severity {
     }
 }
 
-/// One point of the list.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// Which point; stable.
+    /// The check's stable ID.
     pub id: &'static str,
     /// The subject: the name of a server, `agent` or `cluster`.
     pub about: String,
-    /// How bad it is.
     pub severity: Severity,
     /// What was found.
     pub what: String,
     /// Why that matters.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub why: &'static str,
-    /// The command that solves it, or else what to do.
+    /// The command or instruction that fixes it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fix: String,
 }
 
 impl Finding {
-    /// A point that is as it should be.
+    /// Creates a passing finding.
     fn ok(id: &'static str, what: impl Into<String>) -> Self {
         Self::new(id, Severity::Ok, what)
     }
@@ -131,7 +128,7 @@ impl Finding {
         Self { about, ..self }
     }
 
-    /// About this server, unless every server would find the same.
+    /// Attributes the finding to this server, unless it applies to the whole cluster.
     fn unless_of_cluster(self, name: &str) -> Self {
         match self.about == CLUSTER_SUBJECT && !cluster::CLUSTER_FINDING_IDS.contains(&self.id) {
             true => self.about(name),
@@ -139,7 +136,7 @@ impl Finding {
         }
     }
 
-    /// The same for somebody on another machine, where the command would not help.
+    /// Adapts the fix for an operator on another machine, where the command would have no effect.
     fn for_another_machine(self) -> Self {
         let is_command = ["mintmark ", "timedatectl "]
             .iter()
@@ -155,7 +152,7 @@ impl Finding {
         Self { fix, ..self }
     }
 
-    /// As people read it.
+    /// Formats the finding for the terminal.
     pub fn text(&self) -> String {
         let (severity, id) = (self.severity.name(), self.id);
         let mut text = format!("  {severity:<8}  {id:<13}  {}: {}", self.about, self.what);
@@ -178,14 +175,14 @@ impl TableRow for Finding {
     }
 }
 
-/// Where a key-encryption key belongs that is missing on another machine.
+/// The advice for a key-encryption key that is missing on another machine.
 pub const KEK_LOCATION_HINT: &str =
     "run `mintmark doctor` on that machine: it says where the key belongs";
 
 /// The subject of a finding that is the same on every server.
 pub const CLUSTER_SUBJECT: &str = "cluster";
 
-/// Everything about the server that a file describes, and about its cluster.
+/// Checks the server that a configuration file describes, and its cluster.
 pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match ca_server::app::load_file(&context.host, path) {
         Ok(config) => config,
@@ -193,7 +190,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     };
     let disk = &context.host.disk;
     let start = DaemonRole::Server.start_command(path);
-    // First, because a server without room does not start, whatever else is wrong.
+    // Check the disk first: a server with a full disk does not start, whatever else is wrong.
     let mut findings = machine::check_disk(&config.data_dir, disk, &start).await;
     let is_full = findings
         .iter()
@@ -215,7 +212,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
             let channel = socket_channel(&context.host, &config.listen.admin_socket);
             let key = server_file::kek_location_hint(&config, path);
             let mut told = check_cluster(channel, Some((path, &key)), context).await;
-            // What was seen here has the better advice.
+            // Prefer local findings, which have more specific advice.
             let is_known = |one: &Finding| {
                 let same = |known: &Finding| known.id == one.id && known.severity > Severity::Ok;
                 one.about == name && findings.iter().any(same)
@@ -227,8 +224,8 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     findings
 }
 
-/// What a server says of itself and its cluster. If it runs on this machine, `local_config_and_kek_hint` is its configuration, and where its
-/// key-encryption key belongs.
+/// Checks the status that a server reports for itself and its cluster. For a local server, `local_config_and_kek_hint`
+/// gives its configuration file and the location of its key-encryption key.
 pub async fn check_cluster(
     channel: Channel,
     local_config_and_kek_hint: Option<(&Path, &str)>,
@@ -253,13 +250,15 @@ pub async fn check_cluster(
         Err(failure) => return vec![silent(&failure, &restart)],
     };
     let mut findings = quorum::quorum_findings(&status, path).to_vec();
+    let lacks_quorum = |one: &Finding| one.id == "quorum" && one.severity == Severity::Critical;
+    let has_quorum = !findings.iter().any(lacks_quorum);
     findings.extend(cluster::cluster_findings(&status, now, &restart, key));
     findings.extend(members::member_findings(&status));
-    findings.extend(agents::findings(channel.clone(), &status, path, now).await);
+    findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
     if let Some(settings) = &status.settings {
         findings.extend(issuer::findings(channel.clone(), settings, &context.host).await);
     }
-    // Also while there is no quorum.
+    // A local read also works without a quorum.
     let asked = Consistency::Local.to_request(wire::ListAuthoritiesRequest {});
     match send_request("list the authorities", client.list_authorities(asked)).await {
         Ok(listed) => findings.extend(authorities::authority_findings(&listed, &status, now)),
@@ -283,7 +282,7 @@ pub async fn check_cluster(
         .collect()
 }
 
-/// Everything about the agent that a file describes.
+/// Checks the agent that a configuration file describes.
 pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match node_agent::config::load(&*context.host.disk, path) {
         Ok(config) => config,
@@ -314,7 +313,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     named.collect()
 }
 
-/// Files and folders of a server that nobody else may use.
+/// Returns the server's paths that must be private to its user.
 fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
     vec![
         config.keys_dir.clone(),
@@ -341,7 +340,7 @@ fn down(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
         .fix(role.start_command(path))
 }
 
-/// Whether a daemon runs the release that is installed.
+/// Checks that a daemon runs the installed release.
 fn release(role: DaemonRole, running: &str, restart: &str) -> Finding {
     let (daemon, own) = (role.name(), env!("CARGO_PKG_VERSION"));
     if running == own {
@@ -353,14 +352,15 @@ fn release(role: DaemonRole, running: &str, restart: &str) -> Finding {
         .fix(restart)
 }
 
-/// A server that cannot run before there is room.
+/// Returns the finding for a server that is stopped because its disk is full.
 fn without_room() -> Finding {
     let what = "the server does not run, because its disk is full";
     Finding::new("running", Severity::Critical, what)
         .fix("free some space first: the finding `disk-space` says how")
 }
 
-/// Whoever may not see the cluster has nothing to mend. The server answers all the same.
+/// Returns the finding for a failed status request. A permission error is only informational, since the server did
+/// respond.
 fn silent(failure: &Failure, restart: &str) -> Finding {
     let reason = failure.reason();
     if failure.exit() == Exit::Denied {

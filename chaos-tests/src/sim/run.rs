@@ -8,6 +8,7 @@
 
 mod deletion_and_ban;
 mod evicting;
+mod federating;
 mod losing_power;
 mod registering;
 mod server_removal;
@@ -27,6 +28,7 @@ use super::disk::MachineEffects;
 use super::faults::{self, ActiveFaults};
 use super::machine::SimMachine;
 use super::operator::{KEYED_ENTRY_PREFIX, OperatorOrder};
+use super::partner::{PARTNER_MACHINE, run_partner};
 use super::plan::{OperatorAction, RunParameters, SimulationPlan, roles};
 use super::remote_operator::PERSON_PREFIX;
 use super::role_changes::RoleChange;
@@ -191,7 +193,8 @@ impl<'p> Simulation<'p> {
             .build();
         let machines = server_names(shape).into_iter().chain(spare_names(shape));
         let agents = agent_names(shape).into_iter().chain(racer_names(shape));
-        for name in machines.chain(agents).chain(people(shape)) {
+        let partner = shape.partner.then(|| PARTNER_MACHINE.to_owned());
+        for name in machines.chain(agents).chain(people(shape)).chain(partner) {
             let machine = SimMachine::new(&name, shape.seed, world.time.clone());
             world.lock().machines.insert(name.clone(), machine);
             let (world, shape) = (world.clone(), shape.clone());
@@ -202,6 +205,8 @@ impl<'p> Simulation<'p> {
                 async move {
                     if is_server {
                         Box::pin(server::run_server(world, name, shape)).await
+                    } else if name == PARTNER_MACHINE {
+                        Box::pin(run_partner(world)).await
                     } else if name.starts_with(PERSON_PREFIX) {
                         remote_operator::run_remote_operator(world, name).await
                     } else {
@@ -240,6 +245,7 @@ impl<'p> Simulation<'p> {
         self.faults
             .set_conditions(self.plan.shape.conditions, &mut self.sim, &self.world);
         self.set_up()?;
+        self.invite_partner()?;
         self.check_liveness_under_slow_conditions()?;
         self.world.trace_event("driver", "the chaos begins");
         self.chaos()?;
@@ -250,6 +256,7 @@ impl<'p> Simulation<'p> {
         self.check_suspension()?;
         self.check_deletion_and_ban()?;
         self.check_eviction()?;
+        self.check_partner_follows()?;
         self.audit()?;
         self.situations.count_approved_actions(&self.world.lock());
         let at = self.sim.elapsed();

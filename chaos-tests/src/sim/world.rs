@@ -20,6 +20,7 @@ use super::approvers;
 use super::clock::SimTime;
 use super::machine::SimMachine;
 use super::operator::OperatorOrder;
+use super::partner::PartnerState;
 use super::trace::EventTrace;
 use crate::oracle::Oracle;
 
@@ -58,6 +59,8 @@ pub struct WorldState {
     pub orders: BTreeMap<String, VecDeque<OperatorOrder>>,
     /// Processes that ended by themselves, and why, since the driver last looked.
     pub ended: Vec<(String, String)>,
+    /// The federation partner, once it is invited.
+    pub partner: Option<PartnerState>,
     /// What was seen.
     pub oracle: Oracle,
     pub trace: EventTrace,
@@ -92,6 +95,7 @@ impl SharedWorld {
                 approver_keys: approvers::make_keys(),
                 orders: BTreeMap::new(),
                 ended: Vec::new(),
+                partner: None,
                 oracle: Oracle::default(),
                 trace: EventTrace::default(),
             })),
