@@ -170,6 +170,7 @@ pub async fn restore_from_backup<R: Read>(
     mut open_backup: impl FnMut() -> Result<R, BackupContentError>,
     backup: RestorableBackup,
     lost_denials: &[LostDenial],
+    taken_epoch: u64,
 ) -> Result<RestoreReport, RestoreError> {
     let RestorableBackup(verified) = backup;
     let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
@@ -178,6 +179,7 @@ pub async fn restore_from_backup<R: Read>(
     }
     let head = &verified.head;
     let reborn = NewEpoch::begin(host, config, &place, verified.state, lost_denials)?
+        .later_than(taken_epoch)
         .with_backup_data_keys(
             head.data_keys
                 .iter()

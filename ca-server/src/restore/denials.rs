@@ -383,10 +383,11 @@ impl PendingDenials {
             return DenialReplayStep::LIST_ONLY;
         };
         let agent_id = agent.to_string();
-        // An eviction lifts an earlier ban.
+        // An eviction lifts a ban. The copy may cancel one that it reported itself, but not one that the state has.
         self.bans.remove(&agent_id);
         self.evicted_agents.push(agent_id.clone());
         match state.agent_record(&agent) {
+            Some(record) if record.banned => DenialReplayStep::LIST_ONLY,
             Some(_) => DenialReplayStep::Command(Body::EvictAgent(EvictAgent { agent_id })),
             None => DenialReplayStep::Deferred,
         }

@@ -256,6 +256,8 @@ pub struct LostPeriod {
     pub overlaps_known_log: bool,
     /// The last X.509 authority that was activated.
     pub last_activated_authority: Option<ActivatedAuthority>,
+    /// The highest epoch that began in the lost period, by an earlier restore; 0 if there is none.
+    pub last_epoch: u64,
     /// The events that may be denials or undo one, with their log indexes.
     events: Vec<(u64, LostDenial)>,
 }
@@ -322,6 +324,7 @@ struct LogCopyReader {
     /// The lost events by index; `None` for the majority that are irrelevant.
     lost: BTreeMap<u64, Option<LostDenial>>,
     last: Option<(u64, String)>,
+    last_epoch: u64,
     last_activated_authority: Option<ActivatedAuthority>,
 }
 
@@ -346,6 +349,10 @@ impl LogCopyReader {
         if is_x509 && line.action == "authority.activate" && line.decision == "accepted" {
             let id = line.subject.clone();
             self.last_activated_authority = Some(ActivatedAuthority { id, at });
+        }
+        if line.action == "cluster.epoch" && line.decision == "accepted" {
+            let epoch = id_in(&line.subject).parse::<u64>().unwrap_or(0);
+            self.last_epoch = self.last_epoch.max(epoch);
         }
         self.lost.insert(index, event(line, at));
         Ok(())
@@ -372,6 +379,7 @@ impl LogCopyReader {
             until: self.last.and_then(|(_, time)| time.parse().ok()),
             overlaps_known_log,
             last_activated_authority: self.last_activated_authority,
+            last_epoch: self.last_epoch,
             events: join_continuations(events),
         })
     }

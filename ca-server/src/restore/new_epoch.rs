@@ -31,6 +31,9 @@ use crate::authority::log_key::generate_log_key;
 use crate::config::Config;
 use crate::state::State;
 
+/// Maximum number of epochs that a restore skips. The copy of the log that asks for it is not authenticated.
+const SKIPPED_EPOCHS_MAX: u64 = 32;
+
 /// Returns the pin of the state's trust-domain key.
 pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, RestoreError> {
     let key = state.trust_domain_key();
@@ -51,6 +54,8 @@ pub struct NewEpoch {
     server: Server,
     known_until: Timestamp,
     ground: &'static str,
+    /// The highest epoch that earlier restores are known to have started.
+    taken_epoch: u64,
 }
 
 impl NewEpoch {
@@ -101,7 +106,15 @@ impl NewEpoch {
             server,
             known_until,
             ground,
+            taken_epoch: 0,
         })
+    }
+
+    /// Makes the restore end in a later epoch than this one. Bundle sequence numbers start with the epoch, and federation
+    /// partners refuse one that goes back.
+    pub fn later_than(mut self, taken_epoch: u64) -> Self {
+        self.taken_epoch = taken_epoch;
+        self
     }
 
     /// Returns this server's node ID in the new epoch.
@@ -185,6 +198,19 @@ impl NewEpoch {
             ..BeginEpoch::default()
         };
         self.replay.begin_epoch(body)?;
+        let limit = epoch.saturating_add(SKIPPED_EPOCHS_MAX);
+        for taken in epoch..=self.taken_epoch.min(limit) {
+            let epoch = taken.saturating_add(1);
+            let (key, record) = generate_log_key(&self.host, &trust_domain, epoch, seal)?;
+            self.replay.begin_epoch(BeginEpoch {
+                epoch,
+                ground: self.ground.to_owned(),
+                known_until_ms: self.known_until.unix_millis(),
+                log_key: Some(key),
+                log_key_record: Some(record),
+                ..BeginEpoch::default()
+            })?;
+        }
         Ok(self)
     }
 

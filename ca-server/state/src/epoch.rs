@@ -150,11 +150,39 @@ impl State {
             ..leaf_with_subject(context, "cluster.epoch", format!("epoch/{}", body.epoch))
         };
         self.append_leaf(context, leaf);
+        if self.format_version() >= FORMAT_GUARDS {
+            self.record_lost_denials(context, body);
+        }
         for (agent, certificate) in bans {
             self.restore_ban(context, &agent, certificate)?;
         }
         context.emit(Event::Initialized);
         Ok(CommandResult::default())
+    }
+
+    /// Writes the epoch's revocations and evictions to the new audit log, where a later restore of the same backup looks
+    /// for them.
+    fn record_lost_denials(&mut self, context: &mut ApplyContext<'_>, body: &BeginEpoch) {
+        let denial = |context: &ApplyContext<'_>, action: &str, subject: &str| Leaf {
+            reason: body.ground.clone(),
+            ..leaf_with_subject(context, action, subject.to_owned())
+        };
+        for id in &body.revoked_authorities {
+            let leaf = denial(context, "authority.revoke", id);
+            self.append_leaf(context, leaf);
+        }
+        let denied = body.denied_agents.iter();
+        for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
+            if self.nodes.get(&agent).is_some() {
+                continue;
+            }
+            // A leaf hides the ID of a join token agent that has no record. This one's token was used, so it is no secret.
+            let record = unknown_agent(&agent, context.now);
+            self.nodes.put(agent.clone(), record);
+            let leaf = denial(context, "agent.evict", agent.as_str());
+            self.append_leaf(context, leaf);
+            self.nodes.remove(&agent);
+        }
     }
 
     fn check_lost_bans(&self, bans: &[LostBan]) -> Decision<Vec<(SpiffeId, Option<Selector>)>> {

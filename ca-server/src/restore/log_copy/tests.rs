@@ -189,3 +189,13 @@ fn a_denial_that_names_nobody_is_refused_unless_its_kind_is_left_out() {
         LogCopyError::ErasedLeaf { leaf: 0, .. }
     ));
 }
+
+#[test]
+fn a_copy_shows_the_epochs_of_earlier_restores() {
+    let lines = [
+        line(0, "cluster.epoch", "epoch/2"),
+        line(1, "cluster.epoch", "epoch/3"),
+    ];
+    assert_eq!(told(&lines, 1).unwrap().last_epoch, 3);
+    assert_eq!(told(&lines, 2).unwrap().last_epoch, 0);
+}

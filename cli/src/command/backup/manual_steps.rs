@@ -62,6 +62,10 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
             "banned after the copy, but able to attest again: {named}. When `mintmark agent list` shows one, run \
              `mintmark agent ban`"
         ),
+        ("agent.evict", _) => format!(
+            "evicted after the copy, but still listed: {named}. Run `mintmark agent evict ID` for each, unless it \
+             should stay banned: an eviction lifts a ban"
+        ),
         ("operator.suspend" | "operator.withhold", Withdrawn) => format!(
             "sign-in is turned off, because users whom the copy does not know were suspended or locked out: {named}. \
              Remove them from their groups at the identity provider, then run {TURN_SIGN_IN_ON}"

@@ -60,6 +60,12 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
         print_note(&notice);
     }
+    let taken_epoch = told.as_ref().map_or(0, |told| told.last_epoch);
+    if taken_epoch != 0 {
+        print_note(
+            "the cluster was restored before, after this backup was made. The `by hand` lines of that restore still apply",
+        );
+    }
     // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
     // point.
     if lost.is_dry_run() {
@@ -72,7 +78,14 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         context,
     )?;
     let open = || backup.open();
-    let report = restore::restore_from_backup(&context.host, &config, open, restorable, &denials);
+    let report = restore::restore_from_backup(
+        &context.host,
+        &config,
+        open,
+        restorable,
+        &denials,
+        taken_epoch,
+    );
     let report = Box::pin(report).await;
     give_files_to_service_user(&config, &path, context)?;
     let report = report.map_err(|error| restore_failure(&error))?;

@@ -411,3 +411,38 @@ fn a_revoked_authority_that_the_backup_does_not_know_stays_denied_in_later_epoch
         assert_eq!(*denied, ["imported"]);
     }
 }
+
+#[test]
+fn the_copy_cannot_lift_a_ban_that_the_backup_has() {
+    let mut old = cluster_in(FORMAT_GUARDS);
+    old.accept(local_actor(), ban(AGENT));
+    let mut now = old.clone();
+    let agent_id = spiffe_id_text(AGENT);
+    now.accept(local_actor(), Body::EvictAgent(EvictAgent { agent_id }));
+    let (cluster, by_hand) = restored(&old, &now);
+    assert!(cluster.node(AGENT).banned);
+    assert_eq!(by_hand, ["agent.evict"]);
+}
+
+#[test]
+fn a_second_restore_of_a_backup_finds_the_denials_of_the_first_in_its_log() {
+    let old = cluster_in(FORMAT_GUARDS);
+    let agent = test_spiffe_id(&token_agent("t"));
+    let lost = [
+        ("authority.revoke", "imported"),
+        ("agent.evict", agent.as_str()),
+    ];
+    let lost = lost.map(|(action, subject)| LostDenial {
+        action: action.to_owned(),
+        subject: subject.to_owned(),
+        ..LostDenial::default()
+    });
+    let mut replay = Replay::in_current_format(old.state.clone(), &lost, old.timestamp());
+    replay.begin_epoch(next_epoch(&replay.state)).unwrap();
+    let mut first = old.clone();
+    first.leaves.extend(replay.leaves);
+    let (second, _) = restore(&old, &first);
+    let rebirth = second.state.epoch_start().unwrap();
+    assert_eq!(rebirth.denied_authorities, ["imported"]);
+    assert!(second.state.was_evicted(&agent));
+}
