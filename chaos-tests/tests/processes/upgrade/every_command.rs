@@ -2,7 +2,7 @@
 //!
 //! The table comes from the protobuf descriptors, so it includes each new command and field automatically. The older
 //! server is the oracle: it stops at a command that it does not know, and it drops a field that it does not know, which
-//! changes the request hash in its audit log.
+//! changes the request hash in its audit log. Actors and intents are not hashed, so the compiler checks their fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -174,7 +174,9 @@ fn send_every_command_and_roll_back(old: &Path) -> BTreeSet<String> {
             let actor = match (name, path.contains('.')) {
                 // Only a founding server sends this, before it has any format or peers.
                 ("InitializeCluster", true) => continue,
-                // Intents are hashed individually, and only for an authorized actor.
+                // A leader sheds an intent that expired in 1970.
+                _ if path == "issue_batch.intents.not_after_ms" => continue,
+                // Intents are decided individually, and only for an authorized actor.
                 ("IssueBatch", _) | (_, false) => local_actor(),
                 // An unauthorized actor cannot remove a server, but its command is still logged and hashed.
                 (_, true) => Actor::default(),
