@@ -2,7 +2,7 @@
 //!
 //! `chaos-tests/bugs/bugs.patch` puts the bugs into a copy of the sources, where `MINTMARK_BUG` chooses one. [`BUGS`] says
 //! of every bug which properties may find it, and by which seed it is known to be found. A bug that no seed shows, or that
-//! shows itself as something else, fails the test.
+//! shows itself as something else, fails the test. Each of the [`GUARD_BUGS`] must fail a named test instead.
 
 #![allow(
     clippy::unwrap_used,
@@ -20,16 +20,17 @@ mod list;
 #[path = "bugs/patch.rs"]
 mod patch;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use chaos_tests::panics::EXIT_UNDECIDED;
 use chaos_tests::real_processes::binary;
 
-use self::list::{BUGS, Bug};
+use self::list::{BUGS, Bug, GUARD_BUGS};
 use self::patch::{Work, patch, root};
 
 /// A bug that so many seeds do not show is not found.
@@ -71,15 +72,20 @@ fn bring(from: &Path, to: &Path) {
     }
 }
 
-/// Builds the simulation in a copy of the sources with the bugs in it.
-fn build() -> PathBuf {
+/// Returns the simulator and the test executables, built from a copy of the sources with the bugs in it.
+fn executables() -> &'static (PathBuf, [PathBuf; 2]) {
+    static BUILT: OnceLock<(PathBuf, [PathBuf; 2])> = OnceLock::new();
+    BUILT.get_or_init(build)
+}
+
+fn build() -> (PathBuf, [PathBuf; 2]) {
     let folder = binary::build_directory().join("bugs");
     let (fresh, tree) = (folder.join("fresh"), folder.join("tree"));
     let _ = std::fs::remove_dir_all(&fresh);
     bring(&root(), &fresh);
     patch(&fresh, Work::Apply).unwrap();
     bring(&fresh, &tree);
-    binary::build_simulation_binary(&tree, &folder.join("target"))
+    binary::build_simulator_and_tests(&tree, &folder.join("target"))
 }
 
 /// Runs one seed; the property that it broke, if it did.
@@ -129,12 +135,12 @@ fn find(fuzz: &Path, bug: &Bug) -> Option<Found> {
 
 #[test]
 fn every_bug_is_found_by_a_property_that_forbids_it() {
-    let fuzz = build();
+    let (fuzz, _) = executables();
     let next = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());
     let work = || {
         while let Some(bug) = BUGS.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let found = find(&fuzz, bug);
+            let found = find(fuzz, bug);
             let Bug {
                 name,
                 meaning,
@@ -159,5 +165,33 @@ fn every_bug_is_found_by_a_property_that_forbids_it() {
         }
     });
     let missed = missed.into_inner().unwrap();
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+/// Runs the tests that match the filter with this bug, and returns true if they all pass.
+fn passes(filter: &str, bug: &str) -> bool {
+    let outputs = executables().1.each_ref().map(|tests| {
+        Command::new(tests)
+            .arg(filter)
+            .env("MINTMARK_BUG", bug)
+            .env("PROPTEST_MAX_SHRINK_ITERS", "0")
+            .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
+            .output()
+            .expect("the tests start")
+    });
+    let is_empty =
+        |output: &Output| String::from_utf8_lossy(&output.stdout).contains("running 0 tests");
+    assert!(!outputs.iter().all(is_empty), "no test matches {filter}");
+    outputs.iter().all(|output| output.status.success())
+}
+
+#[test]
+fn every_missing_guard_fails_its_test() {
+    let tests: BTreeSet<&str> = GUARD_BUGS.iter().map(|bug| bug.test).collect();
+    for test in tests {
+        assert!(passes(test, ""), "{test} fails without a bug");
+    }
+    let missed = GUARD_BUGS.iter().filter(|bug| passes(bug.test, bug.name));
+    let missed: Vec<_> = missed.map(|bug| (bug.name, bug.meaning)).collect();
     assert!(missed.is_empty(), "{missed:#?}");
 }

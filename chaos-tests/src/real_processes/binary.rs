@@ -14,7 +14,7 @@ pub fn mintmark_binary() -> &'static PathBuf {
             return path.into();
         }
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let mut cargo = cargo(&sources);
+        let mut cargo = cargo("build", &sources);
         // With a test among the targets, cargo gives libraries the features that they have in
         // `cargo test --workspace`. Alone, the binary would have every one of them built again.
         cargo.args(["--workspace", "--bin", "mintmark", "--test", "mintmark"]);
@@ -25,20 +25,32 @@ pub fn mintmark_binary() -> &'static PathBuf {
 
 /// Path of an example of the client library, built from the present sources, in the profile of the test.
 pub fn example_binary(name: &str) -> PathBuf {
-    let mut cargo = cargo(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let mut cargo = cargo("build", &Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     // For the whole workspace, so that libraries have the same features as in the tests.
     cargo.args(["--workspace", "--example", name]);
     build(cargo.args(["--profile", &own_profile()]), name)
 }
 
-/// Path of the binary that runs simulations, in the profile for that, built from these sources into this folder.
-pub fn build_simulation_binary(sources: &Path, target: &Path) -> PathBuf {
-    let mut cargo = cargo(sources);
-    // What checks lints as well would refuse the sources once they have bugs.
-    cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
-    cargo.args(["-p", "chaos-tests", "--bin", "fuzz"]);
-    cargo.args(["--profile", "simulation", "--target-dir"]);
-    build(cargo.arg(target), "fuzz")
+/// Builds the simulator from these sources, with the state crate's integration tests and this crate's unit tests.
+pub fn build_simulator_and_tests(sources: &Path, target: &Path) -> (PathBuf, [PathBuf; 2]) {
+    let run = |subcommand, targets: &[&str]| {
+        let mut cargo = cargo(subcommand, sources);
+        // What checks lints as well would refuse the sources once they have bugs.
+        cargo.env_remove("RUSTC_WORKSPACE_WRAPPER");
+        // Selecting the same packages gives the same features, so both invocations share all dependencies.
+        cargo
+            .args(["-p", "chaos-tests", "-p", "mintmark-state"])
+            .args(targets);
+        cargo.args(["--profile", "simulation", "--target-dir"]);
+        run_cargo(cargo.arg(target), "the simulator")
+    };
+    let built = run("build", &["--bin", "fuzz", "--test", "state"]);
+    let unit_tests = run("test", &["--no-run", "--lib"]);
+    let tests = [
+        executable(&built, "state", true),
+        executable(&unit_tests, "chaos_tests", true),
+    ];
+    (executable(&built, "fuzz", false), tests)
 }
 
 /// The profile that this process was built with: the folder of its executable is named after it.
@@ -55,26 +67,33 @@ fn own_profile() -> String {
     }
 }
 
-fn cargo(sources: &Path) -> Command {
+fn cargo(subcommand: &str, sources: &Path) -> Command {
     let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--manifest-path"]);
+    cargo.args([subcommand, "--quiet", "--manifest-path"]);
     cargo.arg(sources.join("Cargo.toml"));
     cargo.arg("--message-format=json-render-diagnostics");
     cargo
 }
 
 fn build(cargo: &mut Command, name: &str) -> PathBuf {
+    executable(&run_cargo(cargo, name), name, false)
+}
+
+/// Returns cargo's JSON messages.
+fn run_cargo(cargo: &mut Command, name: &str) -> String {
     let output = cargo.output().expect("cargo starts");
     assert!(
         output.status.success(),
         "{name} does not build:\n{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let text = String::from_utf8_lossy(&output.stdout);
-    let executable = text.lines().rev().find_map(|line| {
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn executable(messages: &str, name: &str, is_test: bool) -> PathBuf {
+    let executable = messages.lines().rev().find_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
-        let kind = message["target"]["kind"][0].as_str();
-        (message["target"]["name"] == name && matches!(kind, Some("bin" | "example")))
+        (message["target"]["name"] == name && message["profile"]["test"] == is_test)
             .then(|| message["executable"].as_str().map(PathBuf::from))
             .flatten()
     });

@@ -1,4 +1,4 @@
-//! The deliberate bugs, and which properties of the simulation find them.
+//! The deliberate bugs, and the simulation properties or tests that detect them.
 
 pub struct Bug {
     /// What `MINTMARK_BUG` chooses it by.
@@ -119,4 +119,93 @@ pub const BUGS: [Bug; 34] = [
         &["agents never go back"], 118),
     bug("key-in-clear", "The agent's cache is written to disk unencrypted.",
         &["keys stay off disks"], 1),
+];
+
+/// A missing guard, which a test of the state detects faster than a simulation of the cluster.
+pub struct GuardBug {
+    /// The value of `MINTMARK_BUG` that enables it.
+    pub name: &'static str,
+    /// What it breaks.
+    pub meaning: &'static str,
+    /// A filter for the tests that must detect it, in `ca-server/state/tests/state` or this crate's unit tests.
+    pub test: &'static str,
+}
+
+const fn guard_bug(name: &'static str, meaning: &'static str, test: &'static str) -> GuardBug {
+    GuardBug {
+        name,
+        meaning,
+        test,
+    }
+}
+
+const ONE_ADMIN: &str =
+    "escalation::one_admin_gets_no_role_mark_or_delegation_while_approvals_are_on";
+const RESOURCE: &str = "escalation::a_resource_gets_only_identities_without_privileges";
+const TENANT: &str = "escalation::a_tenant_gets_only_the_identities_and_secrets_of_its_scopes";
+const DEVELOPER: &str = "escalation::a_developer_gets_only_the_identities_of_its_scopes";
+const RESTORED_HISTORY: &str =
+    "invariant::restores_grant_nothing::tests::no_restore_of_a_random_history_grants_anything";
+
+#[rustfmt::skip]
+pub const GUARD_BUGS: &[GuardBug] = &[
+    // Formats.
+    guard_bug("request-hides-format", "A request can carry an action that the cluster's format does not allow.",
+        "commands::a_request_needs_the_format_of_its_action"),
+    // Privilege.
+    guard_bug("key-role-by-id-only", "Rotating an API key needs approval only if a grant names the key by its ID.",
+        ONE_ADMIN),
+    guard_bug("new-key-unguarded", "Creating an API key needs no approval, even if a grant matches every key.",
+        ONE_ADMIN),
+    guard_bug("exchange-leads-nowhere", "The privilege model ignores that a workload SVID can attest a node.",
+        ONE_ADMIN),
+    guard_bug("exchanged-alias-ignored", "The privilege model ignores node aliases that every exchanged SVID matches.",
+        "escalation::"),
+    guard_bug("custom-prefix-ignored", "The privilege model ignores a server's custom SVID prefix.",
+        "escalation::"),
+    guard_bug("resource-is-admin", "A Kubernetes resource can create any entry.",
+        RESOURCE),
+    guard_bug("resource-keeps-role-id", "A Kubernetes resource can change an entry that has a role, if it keeps the SPIFFE ID.",
+        RESOURCE),
+    guard_bug("resource-ignores-secrets", "A Kubernetes resource can obtain an identity that leads to a secret.",
+        RESOURCE),
+    guard_bug("resource-federates", "A Kubernetes resource can add a federation without approval.",
+        RESOURCE),
+    guard_bug("delegation-to-any-entry", "A delegation is not bound to entries.",
+        DEVELOPER),
+    guard_bug("delegation-parents-unguarded", "An operator can obtain the parent of another user's delegate.",
+        DEVELOPER),
+    guard_bug("delegation-follows-entry", "A delegation survives when its entry is changed or recreated.",
+        TENANT),
+    guard_bug("delegation-returns-with-role", "An old delegation works again when its user regains a role.",
+        "delegations::a_delegation_does_not_return_with_its_entry_or_role"),
+    // Approvals and policies.
+    guard_bug("lost-approval-still-counts", "An approval counts after its approver is suspended.",
+        "changes::approvals_are_counted_again_when_they_are_used"),
+    guard_bug("approval-covers-only-the-identity", "An approval stays valid when others gain a path to the identity.",
+        "changes::an_approval_covers_everyone_who_can_obtain_the_identity"),
+    guard_bug("own-emergency-under-another-provider", "An admin can replace the identity provider and then confirm their own emergency.",
+        "changes::the_provider_is_not_replaced_while_an_emergency_is_unconfirmed"),
+    guard_bug("secret-allow-skips-the-policy", "The site policy is not evaluated for access to secrets.",
+        "changes::the_policy_governs_access_to_secrets_from_format_7"),
+    guard_bug("log-lacks-the-policy-input", "Audit events lack the changes that the site policy receives.",
+        "changes::a_dry_run_gets_the_input_of_the_live_policy_for_every_governed_command"),
+    guard_bug("entry-deleted-before-the-approval", "An approver can obtain the identity, and delete the entry again before approving.",
+        "changes::an_approval_covers_everyone_who_can_obtain_the_identity"),
+    // Restores and join tokens.
+    guard_bug("ban-lost-in-a-restore", "A restore drops the ban of an agent that the backup does not know.",
+        RESTORED_HISTORY),
+    guard_bug("moved-entry-returns", "A restore keeps the old version of an entry that was moved.",
+        RESTORED_HISTORY),
+    guard_bug("revoked-token-stays", "A revoked join token remains valid.",
+        "join_token_revocation::a_revoked_token_admits_nobody_and_loses_only_its_own_alias"),
+    // Federation and imports.
+    guard_bug("foreign-authority-of-a-partner", "Another trust domain's authority can be added to the cluster's own bundle.",
+        "foreign_authorities::an_authority_of_another_trust_domain_is_refused"),
+    guard_bug("rotation-ignores-partners", "A new authority signs before federation partners have fetched it.",
+        "partners::a_rotation_waits_three_refresh_periods_only_if_a_partner_polls"),
+    guard_bug("resource-brings-back-its-first-bundle", "Changing a resource's endpoint restores the partner's first bundle.",
+        "federation::a_resource_changes_its_endpoint_without_bringing_back_its_first_bundle"),
+    guard_bug("unnumbered-bundle-drops-the-sequence", "A bundle without a sequence number replaces a numbered one.",
+        "federation::fed_06_07_08_54_the_newest_bundle_is_kept"),
 ];

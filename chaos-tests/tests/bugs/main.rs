@@ -17,7 +17,7 @@ mod patch;
 
 use std::collections::BTreeSet;
 
-use self::list::BUGS;
+use self::list::{BUGS, GUARD_BUGS};
 use self::patch::{PATCH, Work, patch, root};
 
 #[test]
@@ -32,6 +32,7 @@ fn every_bug_is_in_the_patch_and_has_a_property_that_finds_it() {
     let text = std::fs::read_to_string(PATCH).unwrap();
     let asked = text.split("bug::is(\"").skip(1);
     let asked: BTreeSet<&str> = asked.filter_map(|rest| rest.split('"').next()).collect();
-    let known: BTreeSet<&str> = BUGS.iter().map(|bug| bug.name).collect();
+    let guards = GUARD_BUGS.iter().map(|bug| bug.name);
+    let known: BTreeSet<&str> = BUGS.iter().map(|bug| bug.name).chain(guards).collect();
     assert_eq!(asked, known);
 }
