@@ -23,9 +23,9 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 pub use mintmark_proto::mintmark::cluster::v1::Remedy;
 use mintmark_proto::mintmark::raft::v1::{
     BanAgent, BeginEpoch, ChangeSecretAccess, CommandResult, DeleteEntries, DeleteSecret, EndGrant,
-    EraseOperatorName, EvictAgent, ItemResult, LostBan, PutGrant, Refusal, RemoveTokenIssuer,
-    RevokeApiKey, SetOperatorState, TaintAuthority, WithdrawAuthenticator, WithholdAccess,
-    command::Body,
+    EraseOperatorName, EvictAgent, ItemResult, LostBan, PutGrant, Refusal, RemoveServer,
+    RemoveTokenIssuer, RevokeApiKey, SetOperatorState, TaintAuthority, WithdrawAuthenticator,
+    WithholdAccess, command::Body,
 };
 use mintmark_proto::mintmark::state::v1 as pb;
 use prost::Message as _;
@@ -352,11 +352,16 @@ impl PendingDenials {
             W::SettingsChange => rules::changed_settings(denial, state),
             W::ApprovalRuleChange => rules::changed_approval_rule(denial, state),
             W::PolicyChange => rules::changed_policy(subject),
+            // No server has ID 0, so this reports a compromise without removing a member. The cluster then replaces its
+            // keys, without waiting for federation partners.
+            W::ServerCompromise | W::TrustDomainKeyReplacement => {
+                DenialReplayStep::withdraw(Some(Body::RemoveServer(RemoveServer {
+                    node_id: 0,
+                    compromised: true,
+                })))
+            }
             // Withdrawing these would stop the cluster.
-            W::ServerRemoval
-            | W::ServerCompromise
-            | W::TrustDomainKeyReplacement
-            | W::WitnessesChange => DenialReplayStep::LIST_ONLY,
+            W::ServerRemoval | W::WitnessesChange => DenialReplayStep::LIST_ONLY,
         }
     }
 

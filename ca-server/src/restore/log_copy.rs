@@ -476,7 +476,10 @@ impl LostPeriod {
             // The operator of an API key has the key's ID.
             let is_of_new_key = event.action.starts_with("operator.")
                 && new.contains(&("key", id_in(&event.subject)));
-            if !new.contains(&about) && !is_of_new_key {
+            // Unlike other new objects, a federation can return from a configuration file, so its later changes matter.
+            let is_new_federation =
+                event.action == "federation.create" && !last.contains_key(&about);
+            if !new.contains(&about) && !is_of_new_key && !is_new_federation {
                 last.insert(about, (*index, event));
             }
             if event.action == "entry.delete" {

@@ -24,7 +24,8 @@ pub(super) fn ended_federation(subject: &str) -> Body {
 pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let domain = TrustDomain::parse(&denial.subject).ok();
     let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
-        return DenialReplayStep::NothingToReplay;
+        // A configuration file or a resource would recreate it with its first endpoint and bundle.
+        return DenialReplayStep::withdraw(Some(ended_federation(&denial.subject)));
     };
     let (record, removal) = (old.record(), ended_federation(&denial.subject));
     let endpoint = record.endpoint.clone().unwrap_or_default();

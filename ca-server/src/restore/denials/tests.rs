@@ -419,6 +419,26 @@ fn removed_servers_and_stricter_settings_are_left_to_people() {
         compromised: true,
     };
     now.accept(local_actor(), Body::RemoveServer(gone));
-    let (_, by_hand) = restored(&old, &now);
+    let (cluster, by_hand) = restored(&old, &now);
     assert_eq!(by_hand, ["server.compromise"]);
+    let leaves = cluster.decoded_leaves();
+    let mut accepted = leaves.iter().filter(|leaf| leaf.decision == "accepted");
+    assert!(accepted.any(|leaf| leaf.action == "server.compromise"));
+}
+
+#[test]
+fn a_file_recreates_a_federation_that_the_backup_lacks_only_if_it_never_changed() {
+    let old = TestCluster::with_governance();
+    let by_file = || federate("late.test", "https://a.test/", Condition::NeverKnown);
+    let mut now = old.clone();
+    now.accept(server_actor(1), by_file());
+    let (mut unchanged, by_hand) = restored(&old, &now);
+    assert!(by_hand.is_empty(), "{by_hand:?}");
+    unchanged.accept(server_actor(1), by_file());
+
+    let moved = federate("late.test", "https://b.test/", Condition::Unspecified);
+    now.accept(local_actor(), moved);
+    let (mut changed, by_hand) = restored(&old, &now);
+    assert_eq!(by_hand, ["federation.update"]);
+    changed.refuse(server_actor(1), by_file(), Refusal::Conflict);
 }
