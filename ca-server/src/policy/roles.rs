@@ -200,6 +200,10 @@ actions! {
     JoinCluster = "mintmark.cluster.Join", ANYONE;
     /// Create a server token. A server that joins with it has access to every key.
     CreateServerToken = "mintmark.cluster.CreateServerToken", LOCAL;
+    /// List join tokens, without their secrets.
+    ListJoinTokens = "mintmark.cluster.ListJoinTokens", ADMINS, Read;
+    /// Revoke an unused join token.
+    RevokeJoinToken = "mintmark.cluster.RevokeJoinToken", ADMINS, Unregister;
     /// Remove a server from the cluster.
     RemoveServer = "mintmark.cluster.RemoveServer", LOCAL;
     /// Raise the cluster format after an upgrade.
@@ -208,6 +212,8 @@ actions! {
     CreateBackup = "mintmark.cluster.CreateBackup", LOCAL;
     /// Resume service after a restore.
     ConfirmRestore = "mintmark.cluster.ConfirmRestore", LOCAL;
+    /// Show what confirming a restore would do.
+    PreviewRestore = "mintmark.cluster.PreviewRestore", ADMINS, GrantPrivileges;
     /// Change the cluster-wide settings.
     ChangeSettings = "mintmark.cluster.ChangeSettings", LOCAL;
     /// Change the witnesses that cosign the audit log.
@@ -230,6 +236,8 @@ actions! {
     LocateAgents = "mintmark.cluster.LocateAgents", ADMINS, Read;
     /// Explain which entries match.
     ExplainEntries = "mintmark.cluster.ExplainEntries", ADMINS, Read;
+    /// Shows who can obtain an identity or a secret.
+    ExplainAccess = "mintmark.cluster.ExplainAccess", ADMINS, Read;
     /// Search entries by keyword.
     FindEntries = "mintmark.cluster.FindEntries", ADMINS, Read;
     /// List upcoming expirations.

@@ -98,22 +98,25 @@ pub struct KeyMaterial {
     pub spki: Vec<u8>,
 }
 
-static MATERIAL: LazyLock<Vec<KeyMaterial>> = LazyLock::new(|| {
-    (0..24)
-        .map(|_| {
-            let key = KeyPair::generate().unwrap();
-            let mut params = CertificateParams::default();
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-            let certificate = params.self_signed(&key).unwrap().der().to_vec();
-            use rcgen::PublicKeyData as _;
-            KeyMaterial {
-                certificate,
-                spki: key.subject_public_key_info(),
-            }
-        })
-        .collect()
-});
+impl KeyMaterial {
+    /// Generates a self-signed CA, optionally with a URI SAN.
+    pub fn generate(uri: Option<&str>) -> Self {
+        use rcgen::PublicKeyData as _;
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let name = uri.map(|uri| rcgen::SanType::URI(uri.try_into().unwrap()));
+        params.subject_alt_names.extend(name);
+        Self {
+            certificate: params.self_signed(&key).unwrap().der().to_vec(),
+            spki: key.subject_public_key_info(),
+        }
+    }
+}
+
+static MATERIAL: LazyLock<Vec<KeyMaterial>> =
+    LazyLock::new(|| (0..24).map(|_| KeyMaterial::generate(None)).collect());
 
 pub fn key_material(n: usize) -> &'static KeyMaterial {
     &MATERIAL[n % MATERIAL.len()]
@@ -207,6 +210,25 @@ pub fn initialize() -> InitializeCluster {
         vault_records: vec![record("log", 1)],
         wrapped_data_keys: Vec::new(),
         epoch: 1,
+    }
+}
+
+/// Builds the command that starts this state's next epoch with the same servers.
+pub fn next_epoch(state: &State) -> mintmark_proto::mintmark::raft::v1::BeginEpoch {
+    let epoch = state.epoch() + 1;
+    let origin = format!("{}/audit/{epoch}-0a0b0c0d", state.trust_domain().unwrap());
+    let signer = NoteSigner::from_seed(&origin, &[8; 32]).unwrap();
+    mintmark_proto::mintmark::raft::v1::BeginEpoch {
+        epoch,
+        ground: "restored".into(),
+        known_until_ms: state.last_command_time().unix_millis(),
+        log_key: Some(LogKey {
+            public_key: signer.verifier().public_key().to_vec(),
+            origin,
+            vault_record: "log".into(),
+        }),
+        log_key_record: Some(record("log", state.data_key_version().max(1))),
+        ..Default::default()
     }
 }
 
