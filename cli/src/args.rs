@@ -146,7 +146,7 @@ pub enum Command {
     /// Register workloads and manage their entries.
     #[command(subcommand)]
     Entry(command::entry::EntryCommand),
-    /// Create join tokens for agents and servers.
+    /// Create, list and revoke join tokens for agents and servers.
     #[command(subcommand)]
     Token(command::token::TokenCommand),
     /// Show the trust bundle.

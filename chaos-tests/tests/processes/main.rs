@@ -15,6 +15,7 @@ mod frozen_servers;
 mod github_jobs;
 mod guides;
 mod importing;
+mod join_tokens;
 mod logs;
 mod metrics;
 mod non_voters;
