@@ -119,6 +119,9 @@ pub struct Settings {
     /// Duration of soak. The CA rotates about every 30 seconds
     #[arg(long, default_value_t = 120)]
     pub soak_seconds: u64,
+    /// Audit events that soak creates first, to fill the servers' bounded caches
+    #[arg(long, default_value_t = 100_000)]
+    pub soak_warm_up_events: usize,
 }
 
 impl Settings {

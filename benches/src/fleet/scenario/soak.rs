@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::new_entry;
-use crate::cluster::Cluster;
+use crate::admin::entry;
+use crate::cluster::{Cluster, TRUST_DOMAIN};
 use crate::fleet::agent_process::AgentProcess;
 use crate::fleet::agents::Fleet;
 use crate::fleet::report::{Report, Row};
@@ -20,6 +21,7 @@ use crate::process;
 
 const SAMPLES: u32 = 12;
 const NEW_ENTRY_RATE: f64 = 5.0;
+const WARM_UP_BATCH: usize = 500;
 
 const MEMORY: Tolerance = Tolerance {
     relative: 0.1,
@@ -47,6 +49,7 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     let mut cluster = Cluster::new(binary)?;
     cluster.extra_config = short_lifetimes(&cluster).await?;
     cluster.add_voters(settings.servers.into()).await?;
+    fill_caches(&cluster, settings.soak_warm_up_events).await?;
     let mut fleet = Fleet::new(cluster, settings).await;
     fleet.enrol(settings.agents[0]).await?;
     let (cluster, admin) = (&fleet.cluster, fleet.cluster.admin());
@@ -56,12 +59,12 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     let (mut samples, mut failures) = (Vec::new(), 0);
     for number in 1..=SAMPLES {
         let changes = new_entry::measure(admin, &agent.handle, NEW_ENTRY_RATE, interval);
-        let ((created, deleted), ()) = tokio::join!(changes, tokio::time::sleep(interval));
+        let ((created, deleted), memory) = tokio::join!(changes, least_memory(cluster, interval));
         let (renewals, servers) = (fleet.background.take(), Sample::take(cluster).await);
         failures += created.failures() + deleted.failures() + renewals.failures();
         let positive = |value: f64| (value > 0.0).then_some(value);
         let sample = [
-            positive(servers.resident_mib()),
+            positive(memory),
             positive(servers.descriptors() as f64),
             positive(process::resident_mib(agent.daemon.pid())),
             positive(process::open_descriptors(agent.daemon.pid()) as f64),
@@ -90,6 +93,34 @@ pub async fn run(binary: &Path, settings: &Settings, report: &mut Report) -> Res
     Ok(())
 }
 
+/// Fills the page caches, the change log and the open search segment. They are bounded, but would take an hour to fill at
+/// this load, and look like a leak meanwhile.
+async fn fill_caches(cluster: &Cluster, events: usize) -> Result<()> {
+    let parent = format!("spiffe://{TRUST_DOMAIN}/no-node");
+    for batch in 0..events.div_ceil(2 * WARM_UP_BATCH) {
+        let unused = |number| {
+            let id = format!("spiffe://{TRUST_DOMAIN}/warm-up/{batch}/{number}");
+            entry(&id, &parent, "unix:uid:4242")
+        };
+        let entries: Vec<_> = (0..WARM_UP_BATCH).map(unused).collect();
+        let ids = cluster.admin().create_entries(&entries).await?;
+        cluster.admin().delete_entries(&ids).await?;
+    }
+    Ok(())
+}
+
+/// The sum of each server's least memory during `span`. A single reading may or may not include a backup's buffers.
+async fn least_memory(cluster: &Cluster, span: Duration) -> f64 {
+    let mut least = vec![f64::INFINITY; cluster.servers.len()];
+    for _ in 0..span.as_secs().max(1) {
+        tokio::time::sleep(span.min(Duration::from_secs(1))).await;
+        for (least, server) in least.iter_mut().zip(&cluster.servers) {
+            *least = least.min(process::resident_mib(server.daemon.pid()));
+        }
+    }
+    least.iter().sum()
+}
+
 async fn short_lifetimes(cluster: &Cluster) -> Result<String> {
     let key = cluster.directory().join("backup.key").display().to_string();
     let output = cluster.command(&["backup", "keygen", &key]).await?;
@@ -106,7 +137,7 @@ snapshot_entries = 200
 [backup]
 dir = "{{dir}}/backups"
 recipients = ["{recipient}"]
-every = "10s"
+every = "30s"
 keep = 2
 [[audit.file]]
 path = "{{dir}}/audit.jsonl"
