@@ -29,6 +29,7 @@ use super::federation::FederatedDomains;
 use super::format::{FORMAT_FIRST, FORMAT_NEWEST};
 use super::incidents::IncidentList;
 use super::issuance::SERIAL_LENGTH;
+use super::privilege::SvidPrefixes;
 use super::secrets::WorkloadSecrets;
 use super::settings::{ClusterRecord, check_log_key, check_settings};
 use super::token_exchanges::TokenExchanges;
@@ -96,8 +97,10 @@ impl State {
             token_exchanges: self.token_exchanges.encode(),
             delegations: self.delegations.encode(),
             secrets: self.secrets.encode(),
+            svid_prefixes: self.svid_prefixes.encode(),
             federated_domains: self.federation.records().cloned().collect(),
             ended_federations: self.federation.ended_federations(),
+            bundle_pollers: self.federation.pollers_record(),
             foreign_authorities: self.authorities.foreign().cloned().collect(),
             ..Snapshot::default()
         };
@@ -290,6 +293,7 @@ impl State {
         }
         let delegations = Delegations::decode(&snapshot.delegations);
         self.delegations = delegations.ok_or(SnapshotError::InvalidRecord("delegation"))?;
+        self.svid_prefixes = SvidPrefixes::decode(&snapshot.svid_prefixes);
         let secrets = WorkloadSecrets::decode(&snapshot.secrets);
         self.secrets = secrets.ok_or(SnapshotError::InvalidRecord("secret"))?;
         let federation = FederatedDomains::decode(snapshot);

@@ -119,6 +119,9 @@ pub struct Delegation {
     /// the beginning of the session
     #[prost(int64, tag = "5")]
     pub signed_in_at_ms: i64,
+    /// since format 7: only workloads of these entries get tokens
+    #[prost(string, repeated, tag = "6")]
+    pub entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The person is the caller.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -127,8 +130,12 @@ pub struct CreateDelegationRequest {
     pub program: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub audience: ::prost::alloc::string::String,
+    /// 0: with the session
     #[prost(int64, tag = "3")]
     pub until_ms: i64,
+    /// empty: the program's entries, without temporary ones if it has others
+    #[prost(string, repeated, tag = "4")]
+    pub entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateDelegationResponse {

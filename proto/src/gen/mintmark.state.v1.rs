@@ -90,6 +90,9 @@ pub struct FederatedDomain {
     pub problem: ::prost::alloc::string::String,
     #[prost(int64, tag = "8")]
     pub failing_since_ms: i64,
+    /// since format 7: why keys of the last fetched document are not in `bundle`
+    #[prost(string, repeated, tag = "9")]
+    pub skipped_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// what made it, if no operator did: see PutFederation
     #[prost(string, tag = "150")]
     pub managed_by: ::prost::alloc::string::String,
@@ -110,6 +113,25 @@ pub struct EndedFederation {
     pub trust_domain: ::prost::alloc::string::String,
     #[prost(int64, tag = "2")]
     pub at_ms: i64,
+}
+/// The clients of this cluster's bundle endpoints. Since format 7.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BundlePollers {
+    /// sorted by address
+    #[prost(message, repeated, tag = "1")]
+    pub pollers: ::prost::alloc::vec::Vec<BundlePoller>,
+    /// Authorities prepared before this time were on a compromised server, so their successors do not wait for pollers.
+    #[prost(int64, tag = "2")]
+    pub compromised_before_ms: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BundlePoller {
+    /// IP address; the endpoint does not authenticate its clients
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// updated about once an hour
+    #[prost(int64, tag = "2")]
+    pub polled_at_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Selector {
@@ -300,6 +322,10 @@ pub struct Authority {
     /// Since format 5: not the cluster's own. Workloads accept what it signs, and the cluster itself does not.
     #[prost(bool, tag = "200")]
     pub foreign: bool,
+    /// Since format 7: the server that a foreign authority was imported from, as the importer names it. Only an import from
+    /// the same server follows its revocation.
+    #[prost(string, tag = "201")]
+    pub imported_from: ::prost::alloc::string::String,
 }
 /// An operator has the authorities of some kinds replaced, with everything that they signed. Since format 3.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -812,9 +838,23 @@ pub struct Snapshot {
     pub federated_domains: ::prost::alloc::vec::Vec<FederatedDomain>,
     #[prost(message, repeated, tag = "181")]
     pub ended_federations: ::prost::alloc::vec::Vec<EndedFederation>,
+    /// since format 7
+    #[prost(message, optional, tag = "182")]
+    pub bundle_pollers: ::core::option::Option<BundlePollers>,
     /// since format 5
     #[prost(message, repeated, tag = "200")]
     pub foreign_authorities: ::prost::alloc::vec::Vec<Authority>,
+    /// since format 7
+    #[prost(message, repeated, tag = "230")]
+    pub svid_prefixes: ::prost::alloc::vec::Vec<SvidPrefix>,
+}
+/// A server attests nodes by SVIDs whose path has this prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SvidPrefix {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(string, tag = "2")]
+    pub prefix: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
