@@ -49,7 +49,9 @@ impl State {
             false => "operator.sign-in",
         };
         let subject = operator_leaf_subject(&operator.id.to_string());
-        self.operators.insert(operator.id, operator);
+        let id = operator.id;
+        self.operators.insert(id, operator);
+        self.end_own_delegations_without_role(&id, context.now);
         self.append_leaf(context, leaf_with_subject(context, action, subject));
         Ok(CommandResult::default())
     }
