@@ -52,6 +52,7 @@ impl SvidIssuer for RemoteIssuer {
         self.retry_hints.wait(self.urgency(&items)).await;
         // An SVID may have become urgent during the wait.
         let urgency = self.urgency(&items);
+        let servers = self.servers.for_renewal(self.least_remaining(&items));
         let items = items.into_iter().map(|item| issue_x509_request::Item {
             entry_id: item.entry_id.to_string(),
             entry_revision: item.entry_revision,
@@ -62,7 +63,7 @@ impl SvidIssuer for RemoteIssuer {
             agent_csr: Vec::new(),
         };
         let id = RequestId::draw(self.host.entropy.as_ref());
-        let response = self.issue(&request, id, urgency).await;
+        let response = Self::issue(&servers, &request, id, urgency).await;
         let response = response.map_err(|status| self.failure(&status, id, urgency))?;
         let answers = response.items.into_iter().map(issued_chain);
         let answers: Vec<_> = answers
@@ -120,19 +121,29 @@ impl RemoteIssuer {
     }
 
     async fn issue(
-        &self,
+        servers: &ServerClient,
         request: &IssueX509Request,
         id: RequestId,
         urgency: Urgency,
     ) -> Result<IssueX509Response, Status> {
-        let response = self.servers.call(|address| {
-            let mut client = self.servers.agent_client(&address);
+        let response = servers.call(|address| {
+            let mut client = servers.agent_client(&address);
             let mut request = id.attach_to(request.clone());
             let urgency = MetadataValue::from_static(urgency.as_str());
             request.metadata_mut().insert(URGENCY_HEADER, urgency);
             async move { client.issue_x509(request).await }
         });
         Ok(response.await?.into_inner())
+    }
+
+    /// How long all of the SVIDs that a batch replaces stay valid. Zero if a workload has none yet.
+    fn least_remaining(&self, items: &[X509Request]) -> Duration {
+        let (state, now) = (self.cache.current(), self.host.clock.now());
+        let remaining = |item: &X509Request| {
+            let svid = state.svids.get(&item.entry_id);
+            svid.map_or(Duration::ZERO, |svid| svid.validity.remaining(now))
+        };
+        items.iter().map(remaining).min().unwrap_or_default()
     }
 
     /// The urgency of a batch is that of its most urgent item.

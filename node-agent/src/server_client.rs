@@ -51,6 +51,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
 /// How long the server may take to answer a ping. Giving up on a server that is merely slow would
 /// add a handshake to its load. A pending call does not wait for this: it is hedged.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// With this much validity left, an SVID survives many slow attempts to renew it.
+const PATIENT_RENEWAL_REMAINING_MIN: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
 struct KnownServers {
@@ -79,7 +81,7 @@ pub struct ServerClient {
     move_requested: LoopWaker,
     metrics: Arc<Metrics>,
     /// See [`ServerClient::for_enrolment`].
-    is_enrolling: bool,
+    is_patient: bool,
 }
 
 impl std::fmt::Debug for ServerClient {
@@ -132,7 +134,7 @@ impl ServerClient {
             placement_changed: LoopWaker::new(),
             move_requested: LoopWaker::new(),
             metrics,
-            is_enrolling: false,
+            is_patient: false,
         }
     }
 
@@ -258,7 +260,17 @@ impl ServerClient {
     #[must_use]
     pub fn for_enrolment(&self) -> Self {
         Self {
-            is_enrolling: true,
+            is_patient: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the handle for replacing an SVID that is valid for `remaining`. If there is time, it waits as long as
+    /// [`ServerClient::for_enrolment`], for the same reason: a CA rotation makes all agents renew at once.
+    #[must_use]
+    pub fn for_renewal(&self, remaining: Duration) -> Self {
+        Self {
+            is_patient: remaining >= PATIENT_RENEWAL_REMAINING_MIN,
             ..self.clone()
         }
     }
@@ -296,7 +308,7 @@ impl ServerClient {
     {
         let patience = self.with(|known| known.response_times);
         let mut waits = patience.delays(Arc::clone(&self.entropy));
-        if self.is_enrolling {
+        if self.is_patient {
             waits.lengthen();
         }
         let (servers, postponement) = (self.addresses_in_order(), waits.postponement());

@@ -158,11 +158,11 @@ impl UpdateStream {
         let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, RECONNECT_DELAY_MAX);
         let mut next: Option<Box<OpenStream>> = None;
         let mut doubt = BundleRecheck::default();
-        let mut suspected = false;
+        let (mut suspected, mut is_after_renewal) = (false, false);
         loop {
             let session = match next.take() {
                 Some(session) => Ok(*session),
-                None => match self.open_any(&stop).await {
+                None => match self.open_any(is_after_renewal, &stop).await {
                     Some(opened) => opened,
                     None => return,
                 },
@@ -176,6 +176,7 @@ impl UpdateStream {
                 }
                 Err(status) => SessionEnd::Failed(status),
             };
+            is_after_renewal = matches!(end, SessionEnd::NewIdentity);
             match self.or_denied(end).await {
                 SessionEnd::Stopped => return,
                 SessionEnd::Denied => {
@@ -383,7 +384,11 @@ impl UpdateStream {
 
     /// Waits for an identity, then opens a stream to the first server that accepts it. Returns `None` if the agent
     /// stops.
-    async fn open_any(&mut self, stop: &CancellationToken) -> Option<Result<OpenStream, Status>> {
+    async fn open_any(
+        &mut self,
+        is_after_renewal: bool,
+        stop: &CancellationToken,
+    ) -> Option<Result<OpenStream, Status>> {
         tokio::select! {
             known = self.svid_version.wait_for(|svid_version| *svid_version != 0) => {
                 known.ok()?;
@@ -392,7 +397,11 @@ impl UpdateStream {
         }
         let svid_version = *self.svid_version.borrow_and_update();
         let this = &*self;
-        let opening = this.servers.call_any(|server| this.open(server), judge);
+        // The server has just responded to the renewal. If it is slow now, it is busy with other agents' handshakes.
+        let renewed = this.own_svid.svid().filter(|_| is_after_renewal);
+        let remaining = renewed.map(|svid| svid.validity().remaining(this.host.clock.now()));
+        let servers = this.servers.for_renewal(remaining.unwrap_or_default());
+        let opening = servers.call_any(|server| this.open(server), judge);
         let opened = tokio::select! {
             opened = opening => opened,
             () = stop.cancelled() => return None,

@@ -15,6 +15,7 @@ use crate::{
     code,
     csr::KeyWithCsr,
     grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
+    server_client::ServerClient,
 };
 
 /// Error code for evidence that cannot be confirmed because its verifier is unavailable.
@@ -33,7 +34,8 @@ impl AgentSvidManager {
         identity: &StoredIdentity,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let key = self.key_for_next_request(identity)?;
-        let reason = match self.attest(Some(key)).await {
+        let servers = self.servers_for_renewal(identity);
+        let reason = match self.attest(Some((key, servers))).await {
             Err(AttemptFailure::EvidenceUnconfirmed(reason)) => reason,
             attested => return attested,
         };
@@ -48,10 +50,10 @@ impl AgentSvidManager {
         }
     }
 
-    /// Attests, with this key or a new one.
+    /// Attests with the key and the servers of a renewal, or else with a new key.
     pub(super) async fn attest(
         &self,
-        key: Option<KeyWithCsr>,
+        renewal: Option<(KeyWithCsr, ServerClient)>,
     ) -> Result<StoredIdentity, AttemptFailure> {
         let Some(attestor) = &self.attestor else {
             return Err(AttemptFailure::Fatal(self.nothing_to_attest_with()));
@@ -61,8 +63,8 @@ impl AgentSvidManager {
         if !attestor.can_reattest() {
             self.check_not_denied(&evidence)?;
         }
-        let (key, servers) = match key {
-            Some(key) => (key, self.servers.clone()),
+        let (key, servers) = match renewal {
+            Some(renewal) => renewal,
             None => (self.store.next_key(None)?, self.servers.for_enrolment()),
         };
         let attestor: &dyn NodeAttestor = attestor.as_ref();

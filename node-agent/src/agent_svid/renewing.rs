@@ -19,6 +19,7 @@ use crate::{
     grpc_status::{agent_denial, is_svid_rejected},
     issuer::IssueError,
     remote_issuer::issued_chain,
+    server_client::ServerClient,
     verify,
 };
 
@@ -48,6 +49,11 @@ impl AgentSvidManager {
             .map_err(|error| AttemptFailure::Retryable(error.to_string()))
     }
 
+    pub(super) fn servers_for_renewal(&self, identity: &StoredIdentity) -> ServerClient {
+        let remaining = identity.svid.validity().remaining(self.host.clock.now());
+        self.servers.for_renewal(remaining)
+    }
+
     /// Renews the SVID, authenticating with the current one.
     pub(super) async fn renew(
         &mut self,
@@ -58,7 +64,8 @@ impl AgentSvidManager {
             items: Vec::new(),
             agent_csr: key.csr.clone(),
         };
-        let response = self.servers.call(|address| {
+        let servers = self.servers_for_renewal(identity);
+        let response = servers.call(|address| {
             let (mut client, request) = (self.servers.agent_client(&address), request.clone());
             async move { client.issue_x509(request).await }
         });

@@ -233,6 +233,20 @@ async fn an_enrolling_agent_waits_for_a_silent_server_and_still_skips_it_in_time
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_renewal_is_hedged_early_only_if_the_svid_expires_soon() {
+    for (remaining, is_early) in [(HOUR / 2, false), (Duration::from_secs(30), true)] {
+        let mut cluster = Cluster::new(&[('a', 1), ('b', 300), ('c', 80)]).await;
+        sleep(SURVEY_DELAY_MAX).await;
+        cluster.servers[&'a'].is_frozen.store(true, SeqCst);
+        cluster.client = cluster.client.for_renewal(remaining);
+        let started = Instant::now();
+        assert_ne!(cluster.commit().await, address('a'));
+        assert_eq!(started.elapsed() < Duration::from_secs(10), is_early);
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn calls_to_a_distant_or_overloaded_cluster_are_sent_once() {
     let cluster = Cluster::new(&[('a', 300), ('b', 300), ('c', 300)]).await;
     let commit_times = [1_200, 300, 3_500, 600, 1_200, 3_500, 3_500, 3_500, 6_000];
