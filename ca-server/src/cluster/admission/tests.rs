@@ -5,7 +5,7 @@ use std::path::Path;
 
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveServer};
+use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveServer, actor};
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
 use mintmark_runtime::kubernetes::KubernetesAccess;
 use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
@@ -131,7 +131,11 @@ async fn no_token_carries_the_pin_of_a_key_that_is_about_to_be_replaced() {
     let cluster = PodCluster::new().await;
     let guard = &cluster.server.context.guard;
     let request = wire::CreateServerTokenRequest::default();
-    let create = || create_server_token(guard, Actor::server(guard.consensus.node_id()), &request);
+    let admin = Actor {
+        kind: actor::Kind::Local.into(),
+        ..Actor::default()
+    };
+    let create = || create_server_token(guard, admin.clone(), &request);
     create().await.unwrap();
 
     let node_id = cluster
