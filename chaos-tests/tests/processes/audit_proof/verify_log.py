@@ -161,12 +161,21 @@ def part(fields):
     return lambda field, value: block(field, message(value, fields), keep_empty=True)
 
 
+def parts(fields):
+    return lambda field, values: b"".join(part(fields)(field, value) for value in values)
+
+
+FIELD_CHANGE = {
+    "field": (1, text), "before": (2, names), "after": (3, names), "unchanged": (4, names),
+    "split": (5, number),
+}
+CHANGE = {"fields": (3, parts(FIELD_CHANGE)), "governed": (4, number), "continuations": (5, number)}
 LEAF = {
     "version": (1, number), "index": (2, number), "log_index": (3, number), "time": (4, instant),
     "actor": (5, text), "action": (6, text), "subject": (7, text), "decision": (8, text),
     "reason": (9, text), "issuance": (10, part(ISSUANCE)), "attestation": (11, part(ATTESTATION)),
     "entry": (12, part(ENTRY)), "authority": (13, part(AUTHORITY)), "request_sha256": (14, digest),
-    "missing": (15, names),
+    "missing": (15, names), "change": (210, part(CHANGE)),
 }
 
 

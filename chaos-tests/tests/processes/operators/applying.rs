@@ -250,9 +250,9 @@ fn the_audit_log_shows_who_got_an_identity_by_an_entry() {
     }
     let listed = dev.run(&["audit", "list", "--action", "entry.*", "--latest", "2"]);
     let listed = String::from_utf8(listed.stdout).unwrap();
-    for selector in ["unix:uid:1", "unix:uid:2"] {
+    for shown in ["unix:uid:1", "unix:uid:2  changes selectors"] {
         assert!(
-            listed.contains(&format!("/web  for {selector}  by")),
+            listed.contains(&format!("/web  for {shown}  by")),
             "{listed}"
         );
     }
