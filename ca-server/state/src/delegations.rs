@@ -223,9 +223,9 @@ impl State {
         if self.format_version() < FORMAT_GUARDS {
             return Ok(BTreeSet::new());
         }
-        let is_eligible = |entry: &RegistrationEntry| {
-            entry.spiffe_id == *program && entry.is_live(context.now) && context.can_see(entry)
-        };
+        // The parent may be outside the user's scope, as with a node name that all teams share.
+        let is_eligible =
+            |entry: &RegistrationEntry| entry.spiffe_id == *program && entry.is_live(context.now);
         let find = |id: &String| {
             let entry = EntryId::parse(&**id).ok().and_then(|id| self.entry(&id));
             let entry = entry.filter(|entry| is_eligible(entry));

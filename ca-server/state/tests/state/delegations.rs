@@ -299,6 +299,16 @@ fn a_later_entry_with_the_same_id_gets_no_tokens() {
 }
 
 #[test]
+fn an_entry_under_a_shared_node_name_is_bound() {
+    let mut test = DelegationTest::new();
+    delete_assistant(&mut test);
+    test.cluster
+        .create(entry("shared", "/nodes", ASSISTANT, &["unix:uid:1"]));
+    test.accept(delegate(ASSISTANT, MAIL));
+    assert_eq!(bound_entries(&test), [["shared"]]);
+}
+
+#[test]
 fn a_temporary_entry_is_bound_only_if_it_is_named_or_alone() {
     let mut test = DelegationTest::new();
     test.cluster.create(Entry {
