@@ -87,7 +87,8 @@ fn a_server_whose_removal_is_interrupted_leaves() {
     cluster.start(SECOND);
     both_vote(&cluster);
     // The first one leads, for nobody else was there when the cluster was made.
-    cluster.kill_at(SERVER, &MOVED, |cluster| {
+    // Not `MOVED`: the status shows the promotion before the leader logs it.
+    cluster.kill_at(SERVER, &KillMoment::Says("Remove(2)"), |cluster| {
         let _ = cluster.run_json_on(Some(SERVER), &["cluster", "remove", "2"]);
     });
     cluster.start(SERVER);
