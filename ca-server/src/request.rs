@@ -122,7 +122,9 @@ impl RequestGuard {
         async move {
             let (caller, permit) = self.permit_peer(info, action, consistency).await?;
             let permit = match import {
-                Some(import) => self.consensus.read(|state| permit.for_import(import, state)),
+                Some(import) => self
+                    .consensus
+                    .read(|state| permit.for_import(import, state)),
                 None => permit,
             };
             Ok((caller, permit))
