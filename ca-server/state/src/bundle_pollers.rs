@@ -18,7 +18,7 @@ use super::apply_context::ApplyContext;
 use super::format::FORMAT_GUARDS;
 use super::refusals::{CommandRefusal, Decision};
 
-/// Maximum number of recorded pollers. It also bounds the commands that pollers cause per [`RECORD_PERIOD`].
+/// Maximum number of recorded pollers. It also bounds the commands that pollers cause per `RECORD_PERIOD`.
 pub const BUNDLE_POLLERS_MAX: usize = 32;
 /// How often the time of a poller's last request is updated.
 const RECORD_PERIOD: Duration = Duration::from_hours(1);
