@@ -64,7 +64,7 @@ pub async fn create_server_token(
         ttl_seconds,
         non_voter,
     });
-    // Before an approval is used up.
+    // Checked first, so that a refusal does not consume an approval.
     let (alias, _) = settled_server_identity(guard).await?;
     let actor = guard.authorize_once(actor, asked_for).await?;
     let token = draw_token(&*guard.host.entropy);
@@ -86,7 +86,7 @@ pub async fn create_server_token(
     guard
         .propose(actor, command::Body::CreateJoinToken(body), None)
         .await?;
-    // Only now has a server that lagged applied everything before the token.
+    // Read the pin after the commit, when even a lagging server has applied all earlier commands.
     let (_, pin) = settled_server_identity(guard).await?;
     Ok(wire::CreateServerTokenResponse {
         token,

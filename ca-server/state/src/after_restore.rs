@@ -1,9 +1,9 @@
-//! What a restore does about a command that it lost.
+//! How a restore handles commands that are missing from the backup.
 //!
 //! A restore must not be more permissive than the state that it replaces. Each command declares an [`AfterRestore`], and
 //! `ca_server::restore::denials` has one replay rule for each [`Withdrawal`].
 
-/// What a restore does about a command that was applied after the backup.
+/// How a restore handles a command that was applied after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterRestore {
     /// The command only grants access or records something, so losing it is safe.

@@ -35,7 +35,7 @@ pub enum Origin<'a> {
     TokenIssuer(SpiffeId),
     /// A secret of this key.
     ApiKey(&'a ApiKey),
-    /// Nobody has this ID at present. A node that gets it later gets the target too.
+    /// An unassigned ID. A node that is assigned it later also gets the target.
     Unclaimed(SpiffeId),
 }
 
