@@ -15,7 +15,7 @@ use terminal_size::terminal_size_of;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use crate::failure::{Exit, Failure};
+use mintmark_client::failure::{Exit, Failure};
 use crate::short_ids::shorten_ids;
 
 /// Style of the error prefix, matching clap's errors.

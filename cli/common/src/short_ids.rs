@@ -4,7 +4,7 @@
 //! Only generated IDs can be matched partially. A user-chosen ID such as `web` must be given in full, so that a
 //! repeated command does not match `web-2` after `web` has been deleted.
 
-use crate::failure::{Exit, Failure};
+use mintmark_client::failure::{Exit, Failure};
 
 /// Number of digits shown.
 const SHORT_ID_DIGITS: usize = 8;
