@@ -1,173 +1,254 @@
-//! Detects suspicious activity in the audit log, using the rules parsed by `rule`.
+//! The leader's job that runs the detection rules as the log grows.
 //!
-//! Events are processed once and in order. The detector has no clock, so the same events produce the same findings in
-//! the CLI and in a server. Memory use is bounded regardless of the log's contents.
+//! Nothing waits for this job, least of all issuance. Its progress is replicated together with its findings, so the
+//! next leader resumes at the same point and each finding is recorded once. The state limits what a finding can
+//! trigger.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_consensus::{Consensus, ProposeError, RaftRole};
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
-use serde::Serialize;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, Finding as FindingRecord, RecordFindings, Refusal, WithholdAccess,
+};
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::task::periodic::PeriodicSchedule;
+use mintmark_state::{FINDINGS_MAX, FORMAT_WITHDRAWALS, State};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use prost::Message as _;
+use thiserror::Error;
 
-pub mod builtin;
-pub mod event;
-pub mod job;
-mod pattern;
-pub mod rule;
+use crate::tail::{
+    CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
+};
+use mintmark_events::detection::event::LeafEvent;
+use mintmark_events::detection::rule::DetectionRule;
+use mintmark_events::detection::{Finding, SuspiciousActivityDetector};
+use mintmark_events::document::{DocumentError, decode_leaf_at};
 
-use self::event::AuditEvent;
-use self::rule::{DetectionRule, Threshold};
+/// How often new events are processed.
+pub const DETECTION_PERIOD: Duration = Duration::from_secs(5);
+/// Progress is recorded after this many events without a finding.
+const PROGRESS_INTERVAL_LEAVES: u64 = 10_000;
+/// Maximum number of past events that a new leader replays to rebuild the rules' windows.
+const LOOK_BACK_MAX: u64 = 100_000;
 
-/// How long a rule suppresses further findings about the same party.
-pub const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
-/// Maximum number of parties that one rule tracks.
-const PARTIES_MAX: usize = 50_000;
-
-/// A match of a detection rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Finding {
-    /// Name of the rule.
-    pub rule: String,
-    pub title: String,
-    pub level: &'static str,
-    /// Time of the event that triggered the finding, as RFC 3339.
-    pub time: String,
-    pub leaf: u64,
-    /// The subject of the finding, as it appears in audit events.
-    pub party: String,
-    /// Whether the rule locks the operator out for an hour.
-    #[serde(skip)]
-    pub locks_out_operator: bool,
-}
-
-/// Evaluates a set of rules against a stream of audit events.
-#[derive(Debug, Clone)]
-pub struct SuspiciousActivityDetector(Vec<RuleState>);
-
-#[derive(Debug, Clone)]
-struct RuleState {
-    rule: DetectionRule,
-    /// Each party's matching events within the rule's window.
-    seen: BTreeMap<String, SeenEvents>,
-    /// The time of each party's last finding.
-    found: BTreeMap<String, Timestamp>,
-}
-
-/// The times of recent events, each with the value of the rule's distinct field, if it has one.
+/// The time of each rule's last finding.
 #[derive(Debug, Clone, Default)]
-struct SeenEvents(VecDeque<(Timestamp, String)>);
+pub struct DetectionMetrics(Family<RuleLabels, Gauge>);
 
-impl SuspiciousActivityDetector {
-    #[must_use]
-    pub fn new(rules: Vec<DetectionRule>) -> Self {
-        let watching = rules.into_iter().map(|rule| RuleState {
-            rule,
-            seen: BTreeMap::new(),
-            found: BTreeMap::new(),
-        });
-        Self(watching.collect())
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RuleLabels {
+    rule: String,
+    level: &'static str,
+}
+
+impl DetectionMetrics {
+    /// Registers the metrics.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "detection_last_finding_timestamp_seconds",
+            "When a detection rule last found something while this server led, Unix seconds",
+            self.0.clone(),
+        );
     }
 
-    /// Returns the longest time window of any rule.
-    #[must_use]
-    pub fn longest_lookback(&self) -> Duration {
-        let spans = self.0.iter().filter_map(|one| one.rule.threshold.as_ref());
-        spans.map(|one| one.window).max().unwrap_or_default()
-    }
-
-    /// Processes the next event and returns its findings.
-    pub fn observe(&mut self, event: &impl AuditEvent) -> Vec<Finding> {
-        let Some(at) = event.time() else {
-            return Vec::new();
+    fn note(&self, finding: &Finding, now: Timestamp) {
+        let labels = RuleLabels {
+            rule: finding.rule.clone(),
+            level: finding.level,
         };
-        let found = self.0.iter_mut().filter_map(|one| {
-            let party = one.observe(at, event)?;
-            Some(Finding {
-                rule: one.rule.name.clone(),
-                title: one.rule.title.clone(),
-                level: one.rule.level.name(),
-                time: event.field("time").unwrap_or_default().into_owned(),
-                leaf: event
-                    .field("index")
-                    .and_then(|index| index.parse().ok())
-                    .unwrap_or(0),
-                party,
-                locks_out_operator: one.rule.locks_out_operator,
-            })
-        });
-        found.collect()
+        self.0.get_or_create_owned(&labels).set(now.unix_secs());
     }
 }
 
-impl RuleState {
-    /// Processes an event, and returns the party if it triggers a finding.
-    fn observe(&mut self, at: Timestamp, event: &impl AuditEvent) -> Option<String> {
-        if !self.rule.matches(event) {
-            return None;
-        }
-        let named = self
-            .rule
-            .subject_fields
-            .iter()
-            .map(|field| event.field(field));
-        let party = named.flatten().collect::<Vec<_>>().join(" ");
-        let is_silent = |last: &Timestamp| at < last.saturating_add(FINDING_COOLDOWN);
-        if self.found.get(&party).is_some_and(is_silent) {
-            return None;
-        }
-        if let Some(threshold) = &self.rule.threshold {
-            make_room(&mut self.seen, |events| {
-                events.count_at(at, threshold.window)
-            });
-            let seen = self.seen.entry(party.clone()).or_default();
-            if !seen.reaches(threshold, at, event) {
-                return None;
+/// An error in a detection run, which is retried.
+#[derive(Debug, Error)]
+enum DetectionError {
+    #[error("the log cannot be read")]
+    Leaves(#[from] LeavesError),
+    #[error("the log cannot be read")]
+    Document(#[from] DocumentError),
+    #[error("the findings cannot be recorded")]
+    Propose(#[from] ProposeError),
+    #[error("the findings were refused: {0}")]
+    Refused(String),
+}
+
+/// Runs the rules over the log while this server is the leader.
+#[derive(Debug)]
+pub struct DetectionJob {
+    pub consensus: Consensus<State>,
+    pub leaves: Arc<dyn CommittedLeaves>,
+    pub rules: Vec<DetectionRule>,
+    pub metrics: DetectionMetrics,
+}
+
+/// The detector's state since this server became the leader.
+struct DetectionState {
+    detector: SuspiciousActivityDetector,
+    next: u64,
+}
+
+impl DetectionJob {
+    /// Runs until the schedule ends.
+    pub async fn run(self, mut schedule: PeriodicSchedule) {
+        let mut watched = None;
+        while schedule.next().await {
+            let is_due = self.consensus.role() == RaftRole::Leader
+                && self.consensus.read(State::format_version) >= FORMAT_WITHDRAWALS;
+            if !is_due {
+                watched = None;
+            } else if let Err(error) = self.look(&mut watched).await {
+                let error = describe_with_causes(&error);
+                tracing::debug!(error, "detection rules try again");
+                watched = None;
             }
-            self.seen.remove(&party);
         }
-        make_room(&mut self.found, is_silent);
-        self.found.insert(party.clone(), at);
-        Some(party)
-    }
-}
-
-/// Enforces `PARTIES_MAX` by dropping expired parties, and then all parties if more than half remain.
-fn make_room<T>(parties: &mut BTreeMap<String, T>, counts: impl Fn(&T) -> bool) {
-    if parties.len() < PARTIES_MAX {
-        return;
-    }
-    parties.retain(|_, party| counts(party));
-    // Otherwise each of the next few parties would trigger another scan.
-    if parties.len() > PARTIES_MAX / 2 {
-        parties.clear();
-    }
-}
-
-impl SeenEvents {
-    /// Returns true if any event is still within the window.
-    fn count_at(&self, now: Timestamp, window: Duration) -> bool {
-        let last = self.0.back().map(|(last, _)| *last);
-        last.is_some_and(|last| now < last.saturating_add(window))
     }
 
-    /// Records an event, and returns true if the threshold is reached.
-    fn reaches(&mut self, threshold: &Threshold, at: Timestamp, event: &impl AuditEvent) -> bool {
-        let value = match &threshold.distinct_field {
-            Some(field) => event.field(field).unwrap_or_default().into_owned(),
-            None => String::new(),
+    /// Processes all new events.
+    async fn look(&self, watched: &mut Option<DetectionState>) -> Result<(), DetectionError> {
+        let recorded = self.consensus.read(State::detection_next_leaf);
+        if watched.is_none() {
+            *watched = Some(self.catch_up(recorded).await?);
+        }
+        let Some(log) = watched else { return Ok(()) };
+        let mut recorded = recorded;
+        while log.next < self.leaves.head().size {
+            let mut found = Vec::new();
+            for leaf in self.read(log.next, self.leaves.head().size).await? {
+                found.extend(log.observe(&leaf)?);
+                if found.len() >= FINDINGS_MAX / 2 {
+                    break;
+                }
+            }
+            if !found.is_empty() || log.next.saturating_sub(recorded) >= PROGRESS_INTERVAL_LEAVES {
+                self.record(log.next, found).await?;
+                recorded = log.next;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the rules' windows from past events, discarding the findings, which are already recorded.
+    async fn catch_up(&self, recorded: u64) -> Result<DetectionState, DetectionError> {
+        let mut detector = SuspiciousActivityDetector::new(self.rules.clone());
+        let memory = detector.longest_lookback();
+        let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
+        let mut start = recorded;
+        // Double the step, so that few events are read twice.
+        let mut step = CHUNK_LEAVES_MAX;
+        let last_time = self.time_of(recorded.saturating_sub(1)).await?;
+        while start > oldest {
+            start = start.saturating_sub(step).max(oldest);
+            step = step.saturating_mul(2);
+            if self.time_of(start).await? < last_time.saturating_sub(memory) {
+                break;
+            }
+        }
+        while start < recorded {
+            for leaf in self.read(start, recorded).await? {
+                detector.observe(&LeafEvent::from(decode_leaf_at(start, &leaf)?));
+                start = start.saturating_add(1);
+            }
+        }
+        Ok(DetectionState {
+            detector,
+            next: recorded,
+        })
+    }
+
+    async fn read(&self, start: u64, end: u64) -> Result<Vec<bytes::Bytes>, LeavesError> {
+        let end = end.min(start.saturating_add(CHUNK_LEAVES_MAX));
+        read_when_stored(&*self.leaves, start, end, CHUNK_BYTES_MAX).await
+    }
+
+    async fn time_of(&self, index: u64) -> Result<Timestamp, LeavesError> {
+        let read = self.read(index, index.saturating_add(1)).await?;
+        let leaf = read.first().and_then(|leaf| Leaf::decode(&**leaf).ok());
+        let millis = leaf.map_or(0, |leaf| leaf.time_ms);
+        Ok(Timestamp::from_unix_millis(millis))
+    }
+
+    /// Applies lockouts before recording the findings, so that the next leader repeats them if this server fails in
+    /// between.
+    async fn record(&self, next_leaf: u64, found: Vec<Finding>) -> Result<(), DetectionError> {
+        for finding in found.iter().filter(|one| one.locks_out_operator) {
+            self.withhold(finding).await?;
+        }
+        let findings = found
+            .iter()
+            .take(FINDINGS_MAX)
+            .map(|finding| FindingRecord {
+                rule: finding.rule.clone(),
+                party: finding.party.clone(),
+            });
+        let body = Body::RecordFindings(RecordFindings {
+            next_leaf,
+            findings: findings.collect(),
+        });
+        if let Some(refusal) = self.propose(body).await? {
+            return Err(DetectionError::Refused(refusal));
+        }
+        let now = self.consensus.read(State::last_command_time);
+        for finding in found {
+            let (rule, level, leaf) = (&finding.rule, finding.level, finding.leaf);
+            let (party, title) = (&finding.party, &finding.title);
+            if matches!(level, "informational" | "low") {
+                tracing::info!(rule, level, leaf, party, "a detection rule found: {title}");
+            } else {
+                tracing::warn!(rule, level, leaf, party, "a detection rule found: {title}");
+            }
+            self.metrics.note(&finding, now);
+        }
+        Ok(())
+    }
+
+    async fn withhold(&self, finding: &Finding) -> Result<(), DetectionError> {
+        let (rule, party) = (&finding.rule, &finding.party);
+        let Some(operator) = operator_in(party) else {
+            tracing::warn!(rule, party, "only operators can be kept out by a rule");
+            return Ok(());
         };
-        if threshold.distinct_field.is_some() {
-            self.0.retain(|(_, known)| *known != value);
+        let body = Body::WithholdAccess(WithholdAccess {
+            operator_id: operator.to_string(),
+            rule: rule.clone(),
+        });
+        if let Some(why) = self.propose(body).await? {
+            tracing::warn!(rule, party, why, "an operator was not kept out");
         }
-        self.0.push_back((at, value));
-        while let Some((first, _)) = self.0.front()
-            && first.saturating_add(threshold.window) < at
-        {
-            self.0.pop_front();
-        }
-        self.0.len() >= threshold.count
+        Ok(())
+    }
+
+    /// Proposes a command, and returns the reason if the state rejects it.
+    async fn propose(&self, body: Body) -> Result<Option<String>, ProposeError> {
+        let actor = Actor::server(self.consensus.node_id());
+        let result = self.consensus.propose(body, actor, None).await?.result;
+        Ok((result.refusal() != Refusal::Unspecified).then_some(result.detail))
     }
 }
 
-#[cfg(test)]
-mod tests;
+impl DetectionState {
+    fn observe(&mut self, leaf: &[u8]) -> Result<Vec<Finding>, DocumentError> {
+        let event = LeafEvent::from(decode_leaf_at(self.next, leaf)?);
+        self.next = self.next.saturating_add(1);
+        Ok(self.detector.observe(&event))
+    }
+}
+
+/// Parses an operator from a SPIFFE ID or from `operator/ID`.
+fn operator_in(party: &str) -> Option<OperatorId> {
+    match party.strip_prefix("operator/") {
+        Some(id) => id.parse().ok(),
+        None => SpiffeId::parse(party).ok()?.operator(),
+    }
+}

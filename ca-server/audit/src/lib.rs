@@ -12,8 +12,7 @@ pub mod checkpoint;
 pub mod committed;
 pub mod detection;
 mod disk_usage;
-pub mod document;
-pub mod forecast;
+mod growth;
 pub mod hashes;
 pub mod published;
 mod retention;
@@ -172,7 +171,7 @@ impl AuditLog {
             .await
     }
 
-    /// Measures the inputs of [`forecast::time_until_full`], which reads a few hundred leaves. Returns `None` while
+    /// Measures the inputs of [`mintmark_events::forecast::time_until_full`], which reads a few hundred leaves. Returns `None` while
     /// some of them are missing on this server.
     pub async fn measure_growth(
         &self,
@@ -181,7 +180,7 @@ impl AuditLog {
     ) -> Option<AuditGrowth> {
         let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
         let (now_ms, erased) = (now.unix_millis(), self.room.erased_leaves());
-        let measured = forecast::measure(&self.search, size, bytes, now_ms, retention, erased);
+        let measured = growth::measure(&self.search, size, bytes, now_ms, retention, erased);
         measured.await.ok()
     }
 

@@ -17,6 +17,7 @@ use async_stream::try_stream;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::erased::stored_hash;
+use mintmark_events::query::LeafQuery;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::disk::Disk;
 use prost::Message as _;
@@ -26,16 +27,13 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::index_file::SEARCH_FILE;
 use self::index_file::{IndexFile, LastIndexedLeaf};
-use self::query::LeafQuery;
 use self::segment::{LeafOffset, OpenSegment, SegmentSummary};
-use self::terms::SearchTerm;
-pub use self::terms::trim_serial;
+use self::terms::{SearchTerm, query_terms};
 use super::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
 
 mod index_file;
-pub mod query;
 mod segment;
 mod terms;
 
@@ -154,7 +152,7 @@ impl SearchIndex {
         let index = self.clone();
         try_stream! {
             let size = index.caught_up().await?;
-            let terms = query.terms();
+            let terms = query_terms(&query);
             let bounds = index.bounds(&query, size).await?;
             let segments = index.segments(&bounds);
             let count = segments.end.saturating_sub(segments.start);

@@ -18,10 +18,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mintmark_events::document::{DocumentError, LeafDocument};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_state::erased::LOST_LEAF_ACTION;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -30,7 +32,6 @@ use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
-use super::document::{DocumentError, LeafDocument};
 use super::tail::{CommittedLeaves, LeavesError, read_when_stored};
 
 use self::coordinator::SinkCoordinator;
@@ -146,6 +147,24 @@ pub struct LastDeliveredLeaf {
     /// The leaf's index in the Raft log.
     pub log_index: u64,
     pub time: String,
+}
+
+impl LastDeliveredLeaf {
+    fn matches(&self, leaf: &LeafDocument) -> bool {
+        // The sink may still have a leaf that is lost here.
+        let is_lost = leaf.action() == LOST_LEAF_ACTION && leaf.index() == self.index;
+        is_lost || *self == Self::from(leaf)
+    }
+}
+
+impl From<&LeafDocument> for LastDeliveredLeaf {
+    fn from(leaf: &LeafDocument) -> Self {
+        Self {
+            index: leaf.index(),
+            log_index: leaf.log_index(),
+            time: leaf.time().to_owned(),
+        }
+    }
 }
 
 /// A destination for audit events.
@@ -484,7 +503,7 @@ impl SinkTask {
             return Ok(next);
         }
         if let Some(last) = self.read(heard.saturating_sub(1), heard).await?.pop() {
-            self.sink.skip(last.document.to_last_leaf()).await?;
+            self.sink.skip((&last.document).into()).await?;
         }
         let next = next.max(heard);
         self.reached(next);
@@ -539,7 +558,7 @@ impl SinkTask {
             Some(last) if last.index < self.leaves.head().size => {
                 let leaves = self.read(last.index, last.index.saturating_add(1)).await?;
                 let mut leaves = leaves.iter();
-                Ok(leaves.any(|leaf| leaf.document.matches_last_leaf(last)))
+                Ok(leaves.any(|leaf| last.matches(&leaf.document)))
             }
             _ => Ok(false),
         }

@@ -3,6 +3,7 @@
 //! A leaf has every term that a matching query looks up. Different values can hash to the same term, so each candidate
 //! is still checked against the query.
 
+use mintmark_events::query::{LeafQuery, trim_serial};
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
 use sha2::{Digest as _, Sha256};
@@ -61,16 +62,8 @@ impl SearchTerm {
 /// generated entry IDs are normally longer.
 const NAME_LENGTH_MIN: usize = 12;
 
-/// Strips the leading zeros from a serial number, for comparison.
-#[must_use]
-pub fn trim_serial(bytes: &[u8]) -> &[u8] {
-    let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
-    bytes.get(zeros..).unwrap_or_default()
-}
-
 /// Returns the term shared by all actions with the same prefix before the first dot.
-#[must_use]
-pub fn action_family_term(action: &str) -> SearchTerm {
+fn action_family_term(action: &str) -> SearchTerm {
     let name = action.split('.').next().unwrap_or_default();
     SearchTerm::from_action(&format!("{name}.*"))
 }
@@ -100,5 +93,34 @@ pub fn leaf_search_terms(leaf: &Leaf) -> Vec<SearchTerm> {
     terms.extend(names.map(SearchTerm::from_subject));
     terms.sort_unstable();
     terms.dedup();
+    terms
+}
+
+/// Returns groups of terms, most selective first. A matching leaf has at least one term of each group.
+#[must_use]
+pub fn query_terms(query: &LeafQuery) -> Vec<Vec<SearchTerm>> {
+    let request = query.request();
+    let mut terms = Vec::new();
+    if !request.serial.is_empty() {
+        terms.push(vec![SearchTerm::from_serial(&request.serial)]);
+    }
+    let names = [
+        &request.spiffe_id,
+        &request.entry_id,
+        &request.agent,
+        &request.actor,
+    ];
+    let names = names.into_iter().filter(|name| !name.is_empty());
+    terms.extend(names.map(|name| vec![SearchTerm::from_subject(name)]));
+    if request.denied {
+        terms.push(vec![SearchTerm::from_action(DECISION_DENIED)]);
+    }
+    if !request.actions.is_empty() {
+        let term = |pattern: &String| match pattern.ends_with('*') {
+            true => action_family_term(pattern),
+            false => SearchTerm::from_action(pattern),
+        };
+        terms.push(request.actions.iter().map(term).collect());
+    }
     terms
 }

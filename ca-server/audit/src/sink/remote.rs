@@ -401,7 +401,10 @@ impl AuditSink for RemoteSink {
         {
             self.retry().await?;
         }
-        let Some(last) = leaves.last().map(|leaf| leaf.document.to_last_leaf()) else {
+        let Some(last) = leaves
+            .last()
+            .map(|leaf| LastDeliveredLeaf::from(&leaf.document))
+        else {
             return Ok(());
         };
         let mut records = self.formatter.format_records(leaves, &self.origin)?;

@@ -2,25 +2,24 @@
 //!
 //! Each record carries its log origin and index, so that receivers can deduplicate. A hidden SPIFFE ID has the same
 //! replacement throughout a log, whichever server sends it. Other fields that could reveal the ID are hidden too
-//! (`crate::document`).
+//! (`mintmark_events::document`).
 
 use std::fmt;
 use std::sync::Arc;
 
 use aws_lc_rs::hmac;
+use mintmark_events::action::matches_action_pattern;
+use mintmark_events::document::{HIDDEN_ID_PREFIX, LeafDocument};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::secret::SecretBytes;
+use mintmark_signer::KeyringError;
 use mintmark_state::{DECISION_ACCEPTED, DECISION_DENIED};
-use mintmark_vault::keyring::KeyringError;
 use serde::Serialize;
 
 use super::{SinkError, SinkLeaf};
-use crate::document::LeafDocument;
 
 /// Domain separator for deriving the commitment key.
 const PURPOSE: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the audit log";
-/// Prefix of a hidden name.
-pub const HIDDEN_ID_PREFIX: &str = "hidden:";
 /// Hex digits in a commitment (128 bits).
 const HIDDEN_DIGITS: usize = 32;
 /// Prefixes of the names to hide: a SPIFFE ID, or the hash of an overlong one.
@@ -44,15 +43,6 @@ impl ActionFilter {
                 .any(|pattern| matches_action_pattern(pattern, action))
         };
         (self.only.is_empty() || is_in(&self.only)) && !is_in(&self.except)
-    }
-}
-
-/// Returns true if the pattern equals the action, or ends in `*` and is a prefix of it.
-#[must_use]
-pub fn matches_action_pattern(pattern: &str, action: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(beginning) => action.starts_with(beginning),
-        None => action == pattern,
     }
 }
 

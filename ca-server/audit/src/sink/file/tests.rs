@@ -8,9 +8,9 @@ use mintmark_runtime::testing::disk::SimDisk;
 use prost::Message as _;
 
 use super::*;
-use crate::document::LeafDocument;
 use crate::sink::view::ActionFilter;
 use crate::tail::fake::leaf;
+use mintmark_events::document::LeafDocument;
 
 const ORIGIN: &str = "example.org/audit/1";
 const PATH: &str = "/audit.jsonl";

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use mintmark_events::document::LeafDocument;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_runtime::task::Tasks;
@@ -11,7 +12,6 @@ use mintmark_runtime::testing::MemoryHost;
 use mintmark_runtime::testing::disk::SimDisk;
 
 use super::*;
-use crate::document::LeafDocument;
 use crate::sink::{DeliveryProgress, SinkMetrics, SinkTask};
 use crate::tail::CommittedLeaves;
 use crate::tail::fake::{FakeLog, leaf};
@@ -289,7 +289,7 @@ async fn a_restart_asks_again_for_what_was_refused() {
     second.deliver(batch(5..15)).await.unwrap();
     assert_eq!(second.undelivered_indexes(), [7]);
     // Another server was luckier.
-    let last = LeafDocument::decode(14, &leaf(14)).unwrap().to_last_leaf();
+    let last = LastDeliveredLeaf::from(&LeafDocument::decode(14, &leaf(14)).unwrap());
     second.skip(last).await.unwrap();
     assert!(second.undelivered_indexes().is_empty());
     drop(second);
@@ -325,7 +325,7 @@ async fn the_cursor_belongs_to_the_log_and_tells_where_it_may_have_parted() {
     assert_eq!(sink.resume(ORIGIN).await.unwrap(), SinkPosition::default());
     sink.deliver(batch(0..3)).await.unwrap();
     let last = leaf(4);
-    let noted = LeafDocument::decode(4, &last).unwrap().to_last_leaf();
+    let noted = LastDeliveredLeaf::from(&LeafDocument::decode(4, &last).unwrap());
     sink.skip(noted.clone()).await.unwrap();
     for (origin, is_from_pre_restore_log) in [(ORIGIN, false), ("example.org/audit/2-bb", true)] {
         let resumption = sink.resume(origin).await.unwrap();

@@ -4,7 +4,6 @@
 //! canonical protobuf encoding, not this one, but a document is lossless: the leaves and the tree can be recomputed
 //! from documents alone.
 
-use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::OPERATOR_PREFIX;
 use mintmark_proto::mintmark::audit::v1 as wire;
@@ -13,7 +12,8 @@ use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::sink::LastDeliveredLeaf;
+/// Prefix of a name that a sink has replaced with a commitment.
+pub const HIDDEN_ID_PREFIX: &str = "hidden:";
 
 /// An error decoding an audit leaf.
 #[derive(Debug, Error)]
@@ -253,27 +253,15 @@ impl LeafDocument {
         decode_leaf_at(index, bytes).map(Into::into)
     }
 
-    /// Returns true if this is the last leaf that was delivered to a sink.
-    #[must_use]
-    pub fn matches_last_leaf(&self, last: &LastDeliveredLeaf) -> bool {
-        // The sink may still have a leaf that is lost here.
-        let is_lost = self.action == LOST_LEAF_ACTION && self.index == last.index;
-        is_lost || self.to_last_leaf() == *last
-    }
-
-    /// Returns the fields that distinguish this leaf from the same index of another log.
-    #[must_use]
-    pub fn to_last_leaf(&self) -> LastDeliveredLeaf {
-        LastDeliveredLeaf {
-            index: self.index,
-            log_index: self.log_index,
-            time: self.time.clone(),
-        }
-    }
-
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Returns the index of the command in the Raft log.
+    #[must_use]
+    pub fn log_index(&self) -> u64 {
+        self.log_index
     }
 
     /// Returns the time of the event as RFC 3339.

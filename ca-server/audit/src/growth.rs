@@ -1,16 +1,14 @@
-//! Forecasts when the audit log will fill a server's disk.
+//! Measures the growth of the audit log, the input of `mintmark_events::forecast`.
 //!
 //! The growth rate is derived from the timestamps in the log, so it is the same on every server and survives restarts.
 
 use std::time::Duration;
 
+use mintmark_events::forecast::ERASED_LEAF_BYTES;
 use mintmark_proto::mintmark::cluster::v1::AuditGrowth;
-use mintmark_proto::mintmark::state::v1::Settings;
 
-use super::retention::RetentionClass;
 use super::search::{SearchError, SearchIndex};
 
-const DAY_SECONDS: u64 = 24 * 3_600;
 const HOUR_MS: i64 = 3_600_000;
 /// The higher rate of these two counts. A day follows a growing fleet quickly; a week includes nightly peaks.
 const WINDOW_HOURS: [i64; 2] = [24, 7 * 24];
@@ -22,16 +20,8 @@ const INTERVALS: i64 = 12;
 const CAPPED_INTERVALS: usize = 2;
 /// How far erasure may lag before the forecast stops counting on it. A lost server or sink blocks it indefinitely.
 const ERASURE_LAG_MAX_MS: i64 = HOUR_MS;
-/// What remains on disk of an erased leaf: its hash, time and action, and its place in the tiles and the search index.
-const ERASED_LEAF_BYTES: u64 = 100;
 /// The files of a small log are mostly preallocated space, which says nothing about further leaves.
 const LEAF_BYTES_MAX: u64 = 700;
-
-/// The retention period that forecasts use: that of issuances, which are nearly all of a large log.
-#[must_use]
-pub fn retention_period(settings: Option<&Settings>) -> Option<Duration> {
-    RetentionClass::Issuances.retention_period(settings?)
-}
 
 /// Measures the growth of a log of `size` leaves that takes `bytes` on disk, and whose first `erased` are erased.
 pub(super) async fn measure(
@@ -100,32 +90,6 @@ async fn daily_rate(
     Ok(Some(total.saturating_mul(24) / hours.unsigned_abs()))
 }
 
-/// The time until the log has used up `free_bytes`, or `None` if it does not grow.
-///
-/// Retention slows growth but does not end it, because the hash of an erased leaf stays.
-#[must_use]
-pub fn time_until_full(
-    growth: &AuditGrowth,
-    free_bytes: u64,
-    retention: Option<Duration>,
-) -> Option<Duration> {
-    let retention = retention.filter(|_| !growth.erasure_behind);
-    let per_day = u128::from(growth.leaves_per_day);
-    // Leaves that are still to come before each new one is matched by one that is erased.
-    let before_erasure = retention.map_or(u128::MAX, |retention| {
-        let kept = per_day * u128::from(retention.as_secs()) / u128::from(DAY_SECONDS);
-        kept.saturating_sub(growth.retained_leaves.into())
-    });
-    let (free, leaf) = (u128::from(free_bytes), u128::from(growth.bytes_per_leaf));
-    let whole = free.checked_div(leaf)?;
-    let fitting = match whole <= before_erasure {
-        true => whole,
-        false => before_erasure + (free - before_erasure * leaf) / u128::from(ERASED_LEAF_BYTES),
-    };
-    let seconds = (fitting * u128::from(DAY_SECONDS)).checked_div(per_day)?;
-    Some(Duration::from_secs(seconds.try_into().unwrap_or(u64::MAX)))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
@@ -133,6 +97,7 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
 
+    use mintmark_events::forecast::time_until_full;
     use mintmark_proto::mintmark::audit::v1::Leaf;
     use mintmark_runtime::testing::disk::SimDisk;
 
@@ -140,7 +105,7 @@ mod tests {
     use crate::tail::CommittedLeaves;
     use crate::tail::fake::FakeLog;
 
-    const DAY: Duration = Duration::from_secs(DAY_SECONDS);
+    const DAY: Duration = Duration::from_hours(24);
 
     /// The growth of a log that is `hours` old, and got `leaves_in(hour)` leaves in each hour.
     async fn growth(
@@ -210,25 +175,5 @@ mod tests {
         let until = |growth| time_until_full(growth, 480_000, Some(DAY));
         assert_eq!(until(&working), Some(20 * DAY));
         assert_eq!(until(&blocked), Some(10 * DAY));
-    }
-
-    #[test]
-    fn retention_slows_growth_once_leaves_reach_their_age() {
-        let growth = AuditGrowth {
-            leaves_per_day: 1_000,
-            bytes_per_leaf: 400,
-            retained_leaves: 5_000,
-            erasure_behind: false,
-        };
-        let until = |retention| time_until_full(&growth, 8_000_000, retention);
-        assert_eq!(until(None), Some(20 * DAY));
-        assert_eq!(until(Some(90 * DAY)), Some(20 * DAY));
-        assert_eq!(until(Some(15 * DAY)), Some(50 * DAY));
-        assert_eq!(until(Some(5 * DAY)), Some(80 * DAY));
-        let idle = AuditGrowth {
-            leaves_per_day: 0,
-            ..growth
-        };
-        assert_eq!(time_until_full(&idle, 1, None), None);
     }
 }

@@ -6,17 +6,16 @@
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_state::DECISION_DENIED;
 
-use super::terms::{SearchTerm, action_family_term, trim_serial};
-use crate::sink::view::matches_action_pattern;
+use crate::action::matches_action_pattern;
 
 /// A filter on audit events.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LeafQuery(SearchRequest);
 
 impl From<SearchRequest> for LeafQuery {
-    fn from(mut asked: SearchRequest) -> Self {
-        asked.serial = trim_serial(&asked.serial).to_vec();
-        Self(asked)
+    fn from(mut request: SearchRequest) -> Self {
+        request.serial = trim_serial(&request.serial).to_vec();
+        Self(request)
     }
 }
 
@@ -24,31 +23,31 @@ impl LeafQuery {
     /// Returns true if the leaf matches.
     #[must_use]
     pub fn matches(&self, leaf: &Leaf) -> bool {
-        let asked = &self.0;
+        let request = &self.0;
         let issuance = leaf.issuance.as_ref();
         let entry = leaf.entry.as_ref();
         let names = |id: &String| leaf.subject == *id || leaf.actor == *id;
-        let is_asked = |text: &String| !text.is_empty();
-        let all = |text: &String, fits: &dyn Fn(&String) -> bool| !is_asked(text) || fits(text);
-        all(&asked.spiffe_id, &|id| {
+        let is_set = |text: &String| !text.is_empty();
+        let all = |text: &String, fits: &dyn Fn(&String) -> bool| !is_set(text) || fits(text);
+        all(&request.spiffe_id, &|id| {
             names(id)
                 || entry.is_some_and(|entry| entry.spiffe_id == *id)
                 || issuance.is_some_and(|one| one.on_behalf_of == *id)
-        }) && all(&asked.agent, &|id| {
+        }) && all(&request.agent, &|id| {
             names(id) || issuance.is_some_and(|one| one.agent == *id)
-        }) && all(&asked.entry_id, &|id| {
+        }) && all(&request.entry_id, &|id| {
             leaf.subject == *id
                 || issuance.is_some_and(|one| one.entry_id == *id)
                 || entry.is_some_and(|entry| entry.entry_id == *id)
-        }) && all(&asked.actor, &|actor| leaf.actor == *actor)
-            && (asked.actions.is_empty()
-                || asked
+        }) && all(&request.actor, &|actor| leaf.actor == *actor)
+            && (request.actions.is_empty()
+                || request
                     .actions
                     .iter()
                     .any(|pattern| matches_action_pattern(pattern, &leaf.action)))
-            && (!asked.denied || leaf.decision == DECISION_DENIED)
-            && (asked.serial.is_empty()
-                || issuance.is_some_and(|one| trim_serial(&one.serial) == asked.serial))
+            && (!request.denied || leaf.decision == DECISION_DENIED)
+            && (request.serial.is_empty()
+                || issuance.is_some_and(|one| trim_serial(&one.serial) == request.serial))
             && leaf.time_ms >= self.since_ms()
             && leaf.time_ms < self.until_ms()
             && self.is_held(leaf)
@@ -89,32 +88,16 @@ impl LeafQuery {
             .map_or(until, |at| until.min(at.saturating_add(1)))
     }
 
-    /// Returns groups of terms, most selective first. A matching leaf has at least one term of each group.
+    /// Returns the request, with its serial number trimmed.
     #[must_use]
-    pub fn terms(&self) -> Vec<Vec<SearchTerm>> {
-        let asked = &self.0;
-        let mut terms = Vec::new();
-        if !asked.serial.is_empty() {
-            terms.push(vec![SearchTerm::from_serial(&asked.serial)]);
-        }
-        let names = [
-            &asked.spiffe_id,
-            &asked.entry_id,
-            &asked.agent,
-            &asked.actor,
-        ];
-        let names = names.into_iter().filter(|name| !name.is_empty());
-        terms.extend(names.map(|name| vec![SearchTerm::from_subject(name)]));
-        if asked.denied {
-            terms.push(vec![SearchTerm::from_action(DECISION_DENIED)]);
-        }
-        if !asked.actions.is_empty() {
-            let term = |pattern: &String| match pattern.ends_with('*') {
-                true => action_family_term(pattern),
-                false => SearchTerm::from_action(pattern),
-            };
-            terms.push(asked.actions.iter().map(term).collect());
-        }
-        terms
+    pub fn request(&self) -> &SearchRequest {
+        &self.0
     }
+}
+
+/// Strips the leading zeros from a serial number, for comparison.
+#[must_use]
+pub fn trim_serial(bytes: &[u8]) -> &[u8] {
+    let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+    bytes.get(zeros..).unwrap_or_default()
 }
