@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use ca_server::cluster::reconcile::VOTERS_MAX;
-use ca_server::state::StatePosition;
 use mintmark_consensus::{RaftRole, RaftStatus};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityState};
+use mintmark_state::StatePosition;
 
 use crate::sim::world::SharedWorld;
 

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use mintmark_governance::id_token::{ExpectedClaims, IdToken, ProviderKeys, claimed_issuer};
+use mintmark_governance::webauthn::{ApprovalPageOrigin, Assertion, der_to_fixed_width_signature};
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::hybrid::pretbs::{pre_tbs_certificate, without_alternative_signature};
-use mintmark_identity::id_token::{ExpectedClaims, IdToken, ProviderKeys, claimed_issuer};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -20,7 +21,6 @@ use mintmark_identity::svid::x509::{
     CaCertificate, Certificate, Usage, VerifiedCsr, X509Svid, verify_x509_svid,
 };
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::webauthn::{ApprovalPageOrigin, Assertion, der_to_fixed_width_signature};
 
 /// A text that parses prints as itself and can be rebuilt from its parts; all ways to parse agree.
 pub fn spiffe_id(data: &[u8]) {

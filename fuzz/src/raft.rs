@@ -6,10 +6,10 @@
 
 use std::sync::LazyLock;
 
-use ca_server::state::{LEAF_LENGTH_MAX, State};
 use mintmark_consensus::convert;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1 as pb;
+use mintmark_state::{LEAF_LENGTH_MAX, State};
 use prost::Message;
 
 /// A state with a cluster, two agents and some entries.
@@ -65,7 +65,7 @@ pub fn state_snapshot(data: &[u8]) {
         kind: pb::actor::Kind::Local.into(),
         ..pb::Actor::default()
     });
-    let version = ca_server::state::COMMAND_VERSION;
+    let version = mintmark_state::COMMAND_VERSION;
     let command = pb::Command {
         version,
         actor,

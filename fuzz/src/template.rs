@@ -1,6 +1,6 @@
 //! The property of the Go templates in Kubernetes custom resources.
 
-use ca_server::kubernetes::entries::template::Template;
+use mintmark_kubernetes::entries::template::Template;
 use serde_json::json;
 
 /// Text without actions renders as itself, the output is linear in the template's length, and a pod's own values are

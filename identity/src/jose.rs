@@ -147,8 +147,10 @@ impl JwsAlgorithm {
     }
 }
 
+/// The text is not a JWS in compact serialization.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CompactJwsError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CompactJwsError {
     #[error("not three base64url parts joined by dots")]
     NotThreeParts,
     #[error("{part} is not base64url without padding")]
@@ -163,7 +165,7 @@ pub(crate) enum CompactJwsError {
 
 /// An unverified JWS, split into parts that are decoded on demand.
 #[derive(Debug)]
-pub(crate) struct CompactJws<'a> {
+pub struct CompactJws<'a> {
     signing_input: &'a str,
     header: &'a str,
     payload: &'a str,
@@ -171,7 +173,8 @@ pub(crate) struct CompactJws<'a> {
 }
 
 impl<'a> CompactJws<'a> {
-    pub(crate) fn parse(text: &'a str) -> Result<Self, CompactJwsError> {
+    /// Splits the text into its three parts.
+    pub fn parse(text: &'a str) -> Result<Self, CompactJwsError> {
         let (signing_input, signature) = text
             .rsplit_once('.')
             .ok_or(CompactJwsError::NotThreeParts)?;
@@ -194,19 +197,22 @@ impl<'a> CompactJws<'a> {
     }
 
     /// The bytes that the signature covers.
-    pub(crate) const fn signing_input(&self) -> &'a [u8] {
+    pub const fn signing_input(&self) -> &'a [u8] {
         self.signing_input.as_bytes()
     }
 
-    pub(crate) fn header(&self) -> Result<JsonObject, CompactJwsError> {
+    /// Decodes the protected header.
+    pub fn header(&self) -> Result<JsonObject, CompactJwsError> {
         object("header", self.header)
     }
 
-    pub(crate) fn payload(&self) -> Result<JsonObject, CompactJwsError> {
+    /// Decodes the payload.
+    pub fn payload(&self) -> Result<JsonObject, CompactJwsError> {
         object("payload", self.payload)
     }
 
-    pub(crate) fn signature(&self) -> Result<Vec<u8>, CompactJwsError> {
+    /// Decodes the signature.
+    pub fn signature(&self) -> Result<Vec<u8>, CompactJwsError> {
         decode("signature", self.signature)
     }
 }
@@ -225,10 +231,10 @@ fn object(part: &'static str, text: &str) -> Result<JsonObject, CompactJwsError>
 
 /// The value of a claim is not a date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NumericDateError;
+pub struct NumericDateError;
 
 /// Parses a NumericDate (RFC 7519 section 2): a number of seconds with an optional fraction.
-pub(crate) fn parse_numeric_date(
+pub fn parse_numeric_date(
     payload: &JsonObject,
     claim: &str,
 ) -> Result<Option<Timestamp>, NumericDateError> {
@@ -250,12 +256,12 @@ pub(crate) fn parse_numeric_date(
 }
 
 /// Joins a signing input and a raw signature into a compact JWS.
-pub(crate) fn attach_signature(signing_input: &str, signature: &[u8]) -> String {
+pub fn attach_signature(signing_input: &str, signature: &[u8]) -> String {
     format!("{signing_input}.{}", URL_SAFE_NO_PAD.encode(signature))
 }
 
 /// Encodes header and payload as the bytes to sign.
-pub(crate) fn encode_signing_input(header: &[u8], payload: &[u8]) -> String {
+pub fn encode_signing_input(header: &[u8], payload: &[u8]) -> String {
     format!(
         "{}.{}",
         URL_SAFE_NO_PAD.encode(header),

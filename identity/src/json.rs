@@ -14,7 +14,8 @@ use serde_json::{Map, Number, Value};
 
 /// A parsed value that keeps track of duplicate members.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum JsonNode {
+#[expect(missing_docs, reason = "the variants are the types of JSON")]
+pub enum JsonNode {
     Null,
     Bool(bool),
     Number(Number),
@@ -25,13 +26,15 @@ pub(crate) enum JsonNode {
 
 /// An object and its first duplicated member name, if any.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct JsonObject {
+pub struct JsonObject {
     members: BTreeMap<String, JsonNode>,
     duplicate_name: Option<String>,
 }
 
+/// The input is not an unambiguous JSON object.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum JsonError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum JsonError {
     #[error("not well-formed JSON")]
     Syntax(#[source] serde_json::Error),
     #[error("member {name:?} occurs twice")]
@@ -42,7 +45,7 @@ pub(crate) enum JsonError {
 
 impl JsonObject {
     /// Parses an object that has no duplicate members at the top level. The caller must check nested objects.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
         match serde_json::from_slice(bytes).map_err(JsonError::Syntax)? {
             JsonNode::Object(Self {
                 duplicate_name: Some(name),
@@ -53,21 +56,23 @@ impl JsonObject {
         }
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&JsonNode> {
+    /// Returns the member, or its first occurrence if it is duplicated.
+    pub fn get(&self, name: &str) -> Option<&JsonNode> {
         self.members.get(name)
     }
 
     /// Returns the member if it is present and a string.
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+    pub fn text(&self, name: &str) -> Option<&str> {
         self.get(name).and_then(JsonNode::text)
     }
 
-    pub(crate) fn duplicate_member_name(&self) -> Option<&str> {
+    /// Returns the first name that occurs twice in this object.
+    pub fn duplicate_member_name(&self) -> Option<&str> {
         self.duplicate_name.as_deref()
     }
 
     /// Converts the object to a plain map. Fails if there is a duplicate at any level.
-    pub(crate) fn into_map(self) -> Result<Map<String, Value>, JsonError> {
+    pub fn into_map(self) -> Result<Map<String, Value>, JsonError> {
         if let Some(name) = self.duplicate_name {
             return Err(JsonError::DuplicateMember { name });
         }
@@ -79,7 +84,8 @@ impl JsonObject {
 }
 
 impl JsonNode {
-    pub(crate) fn text(&self) -> Option<&str> {
+    /// Returns the value if it is a string.
+    pub fn text(&self) -> Option<&str> {
         if let Self::String(text) = self {
             Some(text)
         } else {

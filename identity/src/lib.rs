@@ -1,14 +1,12 @@
 //! The core types and rules of a SPIFFE trust domain.
 //!
 //! This crate defines SPIFFE IDs, selectors, registration entries, trust bundles, authorities, X.509- and JWT-SVIDs,
-//! hybrid signatures and rotation schedules, as well as the interfaces for time, randomness and keys.
+//! hybrid signatures and rotation schedules, as well as the interfaces for time and randomness.
 //!
 //! It performs no I/O, spawns no tasks and reads no global state. External input is validated once, when it is parsed
-//! into a type. Wire formats are in `mintmark-proto`, sockets and files in `mintmark-runtime`, and the authorization of
-//! identities in `ca-server`.
+//! into a type. Wire formats are in `mintmark-proto`, sockets and files in `mintmark-runtime`, and roles and approvals in
+//! `mintmark-governance`.
 
-pub mod api_key;
-pub mod approval;
 pub mod authority_key;
 pub mod bundle;
 pub mod clock;
@@ -17,18 +15,12 @@ pub mod duration;
 pub mod entropy;
 pub mod entry;
 pub mod federation;
-pub mod grant;
 pub mod hybrid;
-pub mod id_token;
 pub mod jose;
-mod json;
+pub mod json;
 pub mod key_manager;
-pub mod openid;
-pub mod operator;
 pub mod pem;
-pub mod permitted_scopes;
 pub mod random_id;
-pub mod role;
 pub mod rotation;
 pub mod scope;
 pub mod secret;
@@ -37,14 +29,9 @@ mod serde_text;
 pub mod spiffe_id;
 pub mod statement;
 pub mod svid;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 pub mod text;
 #[cfg(feature = "tls")]
 pub mod tls;
-pub mod token_issuer;
 pub mod trust_domain;
 pub mod validity;
-pub mod webauthn;
-pub mod workload_secret;
 pub mod x509pop;

@@ -3,7 +3,8 @@
 //! `random_id!` defines a distinct ID type for each kind of resource. An ID is 128 random bits, reveals nothing about
 //! its resource, and has exactly one string form.
 
-/// Defines an ID type. The literal is the message of its parse error.
+/// Defines an ID type. The literal is the message of its parse error. The caller must depend on `hex`.
+#[macro_export]
 macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident, $rule:literal) => {
         $(#[$doc])*
@@ -51,8 +52,6 @@ macro_rules! random_id {
     };
 }
 
-pub(crate) use random_id;
-
 random_id! {
     /// The ID of an operator: 128 random bits, written as 32 hexadecimal digits.
     OperatorId, "an operator's id has 32 hexadecimal digits in lower case"
@@ -61,4 +60,4 @@ random_id! {
 /// The string is not a valid ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct RandomIdError(pub(crate) &'static str);
+pub struct RandomIdError(pub &'static str);

@@ -16,17 +16,20 @@ use mintmark_identity::scope::ScopeError;
 use mintmark_identity::selector::SelectorError;
 use mintmark_identity::spiffe_id::SpiffeIdError;
 use mintmark_identity::svid::x509::anchor::AnchorError;
-use mintmark_identity::workload_secret::SecretNameError;
 
 pub mod agent;
+#[cfg(feature = "governance")]
 pub mod api_key;
 pub mod bundle;
 pub mod entry;
 pub mod federation;
 pub mod ids;
+#[cfg(feature = "governance")]
 pub mod operator;
 pub mod svid;
+#[cfg(feature = "governance")]
 mod token_issuer;
+#[cfg(feature = "governance")]
 mod workload_secret;
 
 /// A message has an invalid field.
@@ -86,8 +89,9 @@ pub enum FieldProblem {
     #[error(transparent)]
     Scope(#[from] ScopeError),
     /// An invalid secret name.
+    #[cfg(feature = "governance")]
     #[error(transparent)]
-    SecretName(#[from] SecretNameError),
+    SecretName(#[from] mintmark_governance::workload_secret::SecretNameError),
     /// A certificate that cannot be used as a trust anchor.
     #[error(transparent)]
     Anchor(#[from] AnchorError),
@@ -182,6 +186,7 @@ fn optional_seconds(field: &str, value: i64) -> Result<Option<Timestamp>, Conver
 }
 
 /// Converts a required timestamp in milliseconds.
+#[cfg(feature = "governance")]
 fn millis(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
     match value {
         ..0 => Err(ConvertError::new(field, FieldProblem::Negative)),
@@ -190,6 +195,7 @@ fn millis(field: &str, value: i64) -> Result<Timestamp, ConvertError> {
 }
 
 /// Converts a timestamp in milliseconds, where 0 means "never".
+#[cfg(feature = "governance")]
 fn optional_millis(field: &str, value: i64) -> Result<Option<Timestamp>, ConvertError> {
     let time = millis(field, value)?;
     Ok((value != 0).then_some(time))

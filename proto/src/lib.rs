@@ -9,8 +9,10 @@
 
 mod actor;
 pub mod any;
+pub mod code;
 pub mod convert;
 pub mod descriptors;
+pub mod header;
 mod redacted;
 #[cfg(feature = "services")]
 mod unary;

@@ -9,8 +9,8 @@ pub mod nonce;
 pub mod oidc;
 pub mod provider;
 
+use mintmark_governance::id_token::IdTokenError;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::IdTokenError;
 use mintmark_identity::selector::Selector;
 use thiserror::Error;
 

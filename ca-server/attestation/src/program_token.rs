@@ -2,18 +2,18 @@
 //!
 //! Only issuers that an admin has added are trusted, each for its configured audience. The location of their keys is
 //! never taken from a token. A token yields only selectors; entries determine what they allow. `apply()` detects
-//! replays, and the rules for issuers are in `mintmark_identity::token_issuer`.
+//! replays, and the rules for issuers are in `mintmark_governance::token_issuer`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::{
+use mintmark_governance::id_token::{
     IdToken, IdTokenError, ProviderKeys, ProviderKeysError, claimed_issuer,
 };
+use mintmark_governance::token_issuer::TokenIssuer;
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::svid::jwt::svid_hash_of_token;
-use mintmark_identity::token_issuer::TokenIssuer;
 use mintmark_runtime::host::Host;
 use thiserror::Error;
 

@@ -1,15 +1,15 @@
 //! Creates, rotates and revokes the API keys that tools sign in with.
 //!
 //! Revoking a key also removes its operator, so existing sessions lose their roles. Signing in under a key's ID
-//! requires that key. The rules for a single key are in `mintmark_identity::api_key`, and `ca-server` verifies secrets.
+//! requires that key. The rules for a single key are in `mintmark_governance::api_key`, and `ca-server` verifies secrets.
 
 mod commands;
 
 use std::collections::BTreeMap;
 
-use mintmark_identity::api_key::{API_KEY_SELECTOR_KIND, ApiKey, ApiKeyError, HashedSecret};
+use mintmark_governance::api_key::{API_KEY_SELECTOR_KIND, ApiKey, ApiKeyError, HashedSecret};
+use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::{Operator, OperatorId};
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey};
 

@@ -5,11 +5,11 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::permitted_scopes::ScopedRoles;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::Actor;

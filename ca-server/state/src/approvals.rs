@@ -21,13 +21,13 @@ pub(super) mod text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mintmark_identity::approval::{ActionStatement, RequestId};
+use mintmark_governance::approval::{ActionStatement, RequestId};
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_governance::role::Permission;
+use mintmark_governance::webauthn::ApprovalPageOrigin;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::operator::{Operator, OperatorId};
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::ApprovalPageOrigin;
 use mintmark_proto::mintmark::approval::v1 as pb;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;

@@ -3,9 +3,9 @@
 //! Each command message implements [`ReplicatedCommand`] next to its rule. Neither the traits nor [`Rules`] have
 //! defaults, so a command that omits a guard does not compile. `docs/extending.md` shows how to add a command.
 
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::permitted_scopes::ScopedRoles;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind;

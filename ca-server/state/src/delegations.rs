@@ -12,11 +12,11 @@ mod commands;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_governance::permitted_scopes::PermittedScopes;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::operator::{Operator, OperatorId};
-use mintmark_identity::permitted_scopes::PermittedScopes;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
 use mintmark_proto::mintmark::audit::v1::Leaf;

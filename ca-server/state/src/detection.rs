@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::OperatorId;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordFindings, WithholdAccess};

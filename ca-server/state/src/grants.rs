@@ -8,9 +8,9 @@ mod commands;
 
 use std::collections::BTreeMap;
 
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::role::OperatorRole;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::audit::v1::{GrantChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind;

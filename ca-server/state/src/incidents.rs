@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{ChangeIncident, CommandResult, OpenIncident};
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty, IncidentNote, Incidents};

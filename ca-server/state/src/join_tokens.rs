@@ -9,9 +9,9 @@ mod revocation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::role::Permission;
 use mintmark_identity::selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::Leaf;

@@ -2,7 +2,7 @@
 //!
 //! The successor of a key that external services may have cached is published for a day first. If the current key may
 //! be compromised, the successor signs immediately. See also `rotation`, `authority_lifetime` and
-//! `mintmark_identity::openid`.
+//! `mintmark_governance::openid`.
 
 use std::time::Duration;
 

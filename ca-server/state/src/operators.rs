@@ -8,9 +8,9 @@ mod commands;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_governance::grant::spiffe_id_selector;
+use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::spiffe_id_selector;
-use mintmark_identity::operator::{Operator, OperatorId};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperatorState};

@@ -19,12 +19,12 @@ mod walk;
 use std::collections::BTreeSet;
 use std::iter;
 
+use mintmark_governance::grant::{Grant, spiffe_id_selector};
+use mintmark_governance::operator::OperatorId;
+use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::{Grant, spiffe_id_selector};
-use mintmark_identity::operator::OperatorId;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::WorkloadSecret;
 
 pub use self::edges::{Step, Via};
 pub(super) use self::guards::Assigner;

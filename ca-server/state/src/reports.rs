@@ -3,7 +3,7 @@
 //! The hash is in the leaf's subject, so the leaf alone is enough for that. The log does not vouch for a report's
 //! contents.
 
-use mintmark_identity::role::Permission;
+use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
 

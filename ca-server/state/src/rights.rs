@@ -3,15 +3,15 @@
 //! A command is authorized against the state at its position in the log, so none is accepted after the command that
 //! revoked its permission. An object that the operator cannot see is reported as not found. No role can escalate its
 //! privileges, either through an entry or through a path in `privilege` that leads to one. The roles are defined in
-//! `mintmark_identity::role`, and `ca-server`'s `policy` authorizes RPCs.
+//! `mintmark_governance::role`, and `ca-server`'s `policy` authorizes RPCs.
 
 use std::time::Duration;
 
+use mintmark_governance::grant::spiffe_id_selector;
+use mintmark_governance::permitted_scopes::{PermittedScopes, ScopedRoles};
+use mintmark_governance::role::{Permission, ScopedRole};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::spiffe_id_selector;
-use mintmark_identity::permitted_scopes::{PermittedScopes, ScopedRoles};
-use mintmark_identity::role::{Permission, ScopedRole};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor::Kind};

@@ -9,14 +9,14 @@ mod commands;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::permitted_scopes::ScopedRoles;
-use mintmark_identity::role::Permission;
-use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::{
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
+use mintmark_governance::workload_secret::{
     ENTRIES_PER_SECRET_MAX, SecretName, WorkloadSecret, secret_vault_record_name,
 };
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{

@@ -8,9 +8,9 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::{Operator, OperatorId};
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::intent::OperatorSubject;

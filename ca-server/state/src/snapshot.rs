@@ -5,11 +5,11 @@
 
 use std::mem::take;
 
-use mintmark_identity::api_key::ApiKey;
+use mintmark_governance::api_key::ApiKey;
+use mintmark_governance::grant::Grant;
+use mintmark_governance::operator::Operator;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::Grant;
-use mintmark_identity::operator::Operator;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::ids::selectors_from_state;

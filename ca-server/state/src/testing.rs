@@ -13,7 +13,7 @@ pub mod approval_log;
 
 use std::sync::LazyLock;
 
-use mintmark_identity::approval::sign_approval;
+use mintmark_governance::approval::sign_approval;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::{SigningKey, spki_sha256};
 use mintmark_identity::spiffe_id::SpiffeId;

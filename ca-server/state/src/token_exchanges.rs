@@ -2,19 +2,19 @@
 //!
 //! A token can be exchanged once across all servers, for one key and one entry, and is recorded until it expires. After
 //! a restore, any token that may have been exchanged in the lost period is rejected. `ca-server` verifies tokens, and
-//! the rules for entries are in `mintmark_identity::token_issuer`.
+//! the rules for entries are in `mintmark_governance::token_issuer`.
 
 mod commands;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mintmark_governance::id_token::ID_TOKEN_LEEWAY;
+use mintmark_governance::token_issuer::{TokenEntryError, TokenIssuer};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::id_token::ID_TOKEN_LEEWAY;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::token_issuer::{TokenEntryError, TokenIssuer};
 use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::intent::{Kind, TokenSubject};

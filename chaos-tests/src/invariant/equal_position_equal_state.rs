@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use ca_server::state::StatePosition;
+use mintmark_state::StatePosition;
 
 use super::{Invariant, InvariantInput};
 

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use ca_server::state::StatePosition;
 use mintmark_consensus::{RaftRole, RaftStatus};
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::audit::v1::{Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use mintmark_runtime::disk::{Disk as _, MODE_SECRET};
+use mintmark_state::StatePosition;
 use mintmark_tlog::{Frontier, leaf_hash};
 use prost::Message as _;
 

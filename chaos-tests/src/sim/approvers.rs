@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ca_server::server_context::ServerContext;
 use mintmark_consensus::Consensus;
-use mintmark_identity::approval::sign_approval;
+use mintmark_governance::approval::sign_approval;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey, spki_sha256};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, ApprovalRule};

@@ -19,7 +19,7 @@ mod withdrawing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ca_server::state::State;
+use mintmark_state::State;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 

@@ -17,8 +17,8 @@ use std::time::Duration;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::wait;
+use mintmark_governance::testing::TokenSigner;
 use mintmark_identity::clock::{Clock as _, SystemClock};
-use mintmark_identity::testing::TokenSigner;
 use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -24,8 +24,8 @@ use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::guide::indented_lines;
 use chaos_tests::real_processes::remote_user::RemoteUser;
 use chaos_tests::real_processes::{binary, free_address, wait};
+use mintmark_governance::testing::TokenSigner;
 use mintmark_identity::clock::{Clock as _, SystemClock};
-use mintmark_identity::testing::TokenSigner;
 use serde_json::{Value, json};
 
 const SECRETS: &str = "docs/guides/secrets.md";

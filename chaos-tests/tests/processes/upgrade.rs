@@ -16,10 +16,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ca_server::state::FORMAT_NEWEST;
 use chaos_tests::real_processes::cluster::{DaemonCluster, WAIT_MAX};
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::{binary, release, wait};
+use mintmark_state::FORMAT_NEWEST;
 use serde_json::Value;
 
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];

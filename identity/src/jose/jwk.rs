@@ -155,7 +155,10 @@ struct RsaPublicKey<'a> {
 
 impl Jwk {
     /// Reads the key members of a JWK.
-    pub(crate) fn from_object(object: &JsonObject) -> Result<Self, JwkError> {
+    ///
+    /// # Errors
+    /// If a member is missing or malformed, or the key type is not supported.
+    pub fn from_object(object: &JsonObject) -> Result<Self, JwkError> {
         let member = |member| -> Result<Vec<u8>, JwkError> {
             let Some(JsonNode::String(text)) = object.get(member) else {
                 return Err(JwkError::InvalidMember { member });

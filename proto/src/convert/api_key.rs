@@ -1,9 +1,9 @@
 //! Converts API keys to and from `mintmark.state.v1.ApiKey` and `KeyedSecret`.
 //!
-//! Records are assumed to have been written by the same rules, which `mintmark_identity::api_key` defines.
+//! Records are assumed to have been written by the same rules, which `mintmark_governance::api_key` defines.
 
-use mintmark_identity::api_key::{ApiKey, HashedSecret};
-use mintmark_identity::operator::OperatorId;
+use mintmark_governance::api_key::{ApiKey, HashedSecret};
+use mintmark_governance::operator::OperatorId;
 
 use super::{ConvertError, FieldProblem, millis};
 use crate::mintmark::state::v1 as pb;

@@ -1,12 +1,12 @@
 //! Converts operators, grants and roles to and from their `mintmark.state.v1` records.
 //!
-//! Records are assumed to have been written by the same rules, which `mintmark_identity::grant` and `::operator`
+//! Records are assumed to have been written by the same rules, which `mintmark_governance::grant` and `::operator`
 //! define. Sets are written in sorted order.
 
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::operator::{Operator, OperatorId};
-use mintmark_identity::role::OperatorRole;
 use mintmark_identity::scope::Scope;
 
 use super::ids::{selectors_from_state, selectors_to_state};

@@ -1,7 +1,7 @@
 //! Converts token issuers to and from `mintmark.exchange.v1.TokenIssuer` without loss. `TokenIssuer::validate` checks
 //! them.
 
-use mintmark_identity::token_issuer::{TokenIssuer, TokenPlatform};
+use mintmark_governance::token_issuer::{TokenIssuer, TokenPlatform};
 
 use super::{ConvertError, FieldProblem};
 use crate::mintmark::exchange::v1 as pb;

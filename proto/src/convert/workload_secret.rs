@@ -1,8 +1,8 @@
 //! Converts the metadata of workload secrets to and from `mintmark.secrets.v1.Secret` without loss. Their values are
 //! sealed separately.
 
+use mintmark_governance::workload_secret::{SecretName, WorkloadSecret};
 use mintmark_identity::scope::Scope;
-use mintmark_identity::workload_secret::{SecretName, WorkloadSecret};
 
 use super::ids::parse_entry_id;
 use super::{ConvertError, each, millis, optional_ttl};

@@ -1,9 +1,9 @@
 //! Authenticates tools by API key.
 //!
 //! Only hashes of secrets are compared. Unknown, expired and revoked keys all produce the same error. The rules for
-//! keys are in `mintmark_identity::api_key`.
+//! keys are in `mintmark_governance::api_key`.
 
-use mintmark_identity::api_key::ApiKeySecret;
+use mintmark_governance::api_key::ApiKeySecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
 use mintmark_state::{State, api_key_sign_in_selectors};

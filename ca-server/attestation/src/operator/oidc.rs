@@ -2,16 +2,16 @@
 //!
 //! The token for a first SVID must be bound to that SVID's key. The token for a renewal must be recent and belong to
 //! the same user. The provider's subject appears in selectors only as a hash. Token validation is in
-//! `mintmark_identity::id_token`, and key discovery in `provider`.
+//! `mintmark_governance::id_token`, and key discovery in `provider`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::{ExpectedClaims, IdToken, IdTokenError};
-use mintmark_identity::operator::{
+use mintmark_governance::id_token::{ExpectedClaims, IdToken, IdTokenError};
+use mintmark_governance::operator::{
     FRESH_SIGN_IN_AGE_MAX, OPERATOR_SELECTORS_MAX, SILENT_SIGN_IN_SELECTOR,
 };
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::state::v1 as settings;
 use sha2::{Digest as _, Sha256};
@@ -140,8 +140,8 @@ pub fn display_name(token: &IdToken) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::id_token::ProviderKeys;
-    use mintmark_identity::testing::TokenSigner;
+    use mintmark_governance::id_token::ProviderKeys;
+    use mintmark_governance::testing::TokenSigner;
     use serde_json::json;
 
     use super::*;

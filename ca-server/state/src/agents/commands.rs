@@ -1,6 +1,6 @@
 //! Descriptions of the commands that attest, ban and evict agents, and record their acknowledgements.
 
-use mintmark_identity::role::Permission;
+use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::acknowledge_bundle::Acknowledgement;
 use mintmark_proto::mintmark::raft::v1::{

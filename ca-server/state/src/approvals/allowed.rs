@@ -5,7 +5,7 @@
 
 use std::mem::discriminant;
 
-use mintmark_identity::operator::OperatorId;
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{AllowOnce, MintSvid};

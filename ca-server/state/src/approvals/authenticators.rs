@@ -2,16 +2,16 @@
 //!
 //! Registration requires proof of possession. Revocation is permanent and applies to all operators, and it removes the
 //! authenticator's approvals from requests that have not been executed. Only assertions from the cluster's approval
-//! page are accepted. `mintmark_identity::webauthn` verifies assertions, and `signatures` decides whether an approval
+//! page are accepted. `mintmark_governance::webauthn` verifies assertions, and `signatures` decides whether an approval
 //! counts.
 
 use std::collections::BTreeMap;
 
+use mintmark_governance::operator::Operator;
+use mintmark_governance::role::Permission;
+use mintmark_governance::webauthn::{self, ApprovalPageOrigin, registration_challenge};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::Operator;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::{self, ApprovalPageOrigin, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::{Assertion, Authenticator};
 use mintmark_proto::mintmark::raft::v1::{AddAuthenticator, CommandResult, WithdrawAuthenticator};
 use sha2::{Digest as _, Sha256};

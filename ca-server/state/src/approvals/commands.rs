@@ -1,8 +1,8 @@
 //! Descriptions of the commands that request, approve and govern critical actions.
 
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::approval::v1::AllowOnce;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};

@@ -3,7 +3,7 @@
 //! A command is critical if it grants privileges or takes something away from the whole trust domain. Revoking a single
 //! party's access never waits for approval. Each command declares this in its `ReviewedCommand` implementation.
 
-use mintmark_identity::grant::Grant;
+use mintmark_governance::grant::Grant;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, PutGrant};
 use sha2::{Digest as _, Sha256};

@@ -7,9 +7,9 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::permitted_scopes::ScopedRoles;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;

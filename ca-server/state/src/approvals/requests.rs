@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::grant::{Grant, spiffe_id_selector};
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, spiffe_id_selector};
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;

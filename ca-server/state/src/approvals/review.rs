@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::grant::Grant;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, AllowOnce};

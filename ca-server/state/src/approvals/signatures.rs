@@ -4,12 +4,12 @@
 //! opened and still has it. The signature covers only this request, and is made with the key of a recent sign-in or by
 //! an authenticator with user verification.
 
-use mintmark_identity::approval::{RequestId, verify_approval};
+use mintmark_governance::approval::{RequestId, verify_approval};
+use mintmark_governance::grant::Grant;
+use mintmark_governance::operator::Operator;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::key_manager::spki_sha256;
-use mintmark_identity::operator::Operator;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use mintmark_governance::grant::Grant;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{

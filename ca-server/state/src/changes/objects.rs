@@ -2,10 +2,10 @@
 //!
 //! Messages are destructured without `..`, so a new field does not compile until it is shown or explicitly ignored.
 
+use mintmark_governance::operator::PERSON_SELECTOR_PREFIX;
+use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::operator::PERSON_SELECTOR_PREFIX;
-use mintmark_identity::workload_secret::WorkloadSecret;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};

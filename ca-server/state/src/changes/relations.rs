@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_governance::grant::Grant;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::FieldChange;
 use sha2::{Digest as _, Sha256};

@@ -1,6 +1,6 @@
 //! Descriptions of the commands that create and end delegations.
 
-use mintmark_identity::role::Permission;
+use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateDelegation, EndDelegation};
 

@@ -1,8 +1,8 @@
 //! Descriptions of the commands that change registration entries.
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, CreateEntries, DeleteEntries, UpdateEntries,

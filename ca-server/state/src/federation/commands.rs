@@ -1,7 +1,7 @@
 //! Descriptions of the commands that manage federated trust domains.
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, PutFederation, RecordBundleFetch, RecordBundlePoll, RemoveFederation,

@@ -2,7 +2,7 @@
 //!
 //! A revocation only takes access away, so it needs no approval. It survives a restore because no token outlives its epoch.
 
-use mintmark_identity::role::Permission;
+use mintmark_governance::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::raft::v1::command::Body;

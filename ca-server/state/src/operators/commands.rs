@@ -1,7 +1,7 @@
 //! Descriptions of the commands that sign in and suspend operators.
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, PutOperator, SetOperatorState};
 

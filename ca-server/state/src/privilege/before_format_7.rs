@@ -6,11 +6,11 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
+use mintmark_governance::grant::Grant;
+use mintmark_governance::operator::OperatorId;
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::Grant;
-use mintmark_identity::operator::OperatorId;
-use mintmark_identity::permitted_scopes::ScopedRoles;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::actor::Kind;

@@ -3,10 +3,10 @@
 //! A new path to a privilege always ends in a new entry, join token or key whose identity already leads there. It is
 //! therefore enough to check that one identity against the state before the change.
 
+use mintmark_governance::operator::OperatorId;
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::operator::OperatorId;
-use mintmark_identity::permitted_scopes::ScopedRoles;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::state::v1::Entry;
 

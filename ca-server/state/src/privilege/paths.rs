@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_identity::api_key::ApiKey;
+use mintmark_governance::api_key::ApiKey;
+use mintmark_governance::grant::Grant;
+use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::grant::Grant;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::WorkloadSecret;
 use mintmark_proto::mintmark::state::v1::JoinToken;
 
 use super::edges::{Step, Via, is_any_exchanged_agent};

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_identity::approval::verify_approval;
+use mintmark_governance::approval::verify_approval;
 use mintmark_proto::mintmark::audit::v1::{ApprovalChange, Leaf};
 
 /// Actions that a remote operator cannot perform alone once there is an approval rule.

@@ -1,7 +1,7 @@
 //! Descriptions of the commands that manage token issuers and exchange their tokens.
 
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::TokenIssuer;
 use mintmark_proto::mintmark::raft::v1::{

@@ -1,7 +1,7 @@
 //! Approving with a security key, a phone or a computer.
 
-use mintmark_identity::testing::SoftwareAuthenticator;
-use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge};
+use mintmark_governance::testing::SoftwareAuthenticator;
+use mintmark_governance::webauthn::{ApprovalPageOrigin, registration_challenge};
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, Assertion, NewAuthenticator};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{

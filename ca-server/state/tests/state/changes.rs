@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mintmark_identity::testing::SoftwareAuthenticator;
+use mintmark_governance::testing::SoftwareAuthenticator;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;

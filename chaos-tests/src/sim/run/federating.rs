@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use ca_server::state::State;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use mintmark_state::State;
 
 use super::Simulation;
 use crate::invariant::InvariantViolation;

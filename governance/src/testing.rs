@@ -11,11 +11,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mintmark_identity::jose::jwk::Jwk;
+use mintmark_identity::jose::{attach_signature, encode_signing_input};
+use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use sha2::{Digest as _, Sha256};
 
-use crate::jose::jwk::Jwk;
-use crate::jose::{attach_signature, encode_signing_input};
-use crate::key_manager::{KeyAlgorithm, SigningKey};
 use crate::webauthn::{ApprovalPageOrigin, Assertion};
 
 /// A simulated WebAuthn security key and browser.

@@ -9,9 +9,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::Timestamp;
-use crate::entry::EntryId;
-use crate::scope::Scope;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::EntryId;
+use mintmark_identity::scope::Scope;
 
 /// Maximum length of a name in bytes.
 pub const SECRET_NAME_MAX: usize = 64;

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use crate::clock::Timestamp;
+use mintmark_identity::clock::Timestamp;
+pub use mintmark_identity::random_id::OperatorId;
+use mintmark_identity::selector::{Selector, Selectors};
+
 use crate::grant::SPIFFE_SELECTOR_KIND;
-pub use crate::random_id::OperatorId;
-use crate::selector::{Selector, Selectors};
 
 /// Maximum number of selectors from one sign-in. A user can be in many groups.
 pub const OPERATOR_SELECTORS_MAX: usize = 512;

@@ -5,12 +5,13 @@
 
 use std::str::FromStr;
 
-use crate::clock::Timestamp;
-use crate::random_id::random_id;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::random_id;
+use mintmark_identity::scope::Scope;
+use mintmark_identity::selector::{Selector, Selectors};
+use mintmark_identity::spiffe_id::SpiffeId;
+
 use crate::role::OperatorRole;
-use crate::scope::Scope;
-use crate::selector::{Selector, Selectors};
-use crate::spiffe_id::SpiffeId;
 
 /// Maximum number of selectors per grant.
 pub const GRANT_SELECTORS_MAX: usize = 16;

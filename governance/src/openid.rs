@@ -4,12 +4,11 @@
 //! Each key has only the essential members, because some services reject any that they do not expect. Tainted keys are
 //! not listed. Workloads use the SPIFFE bundle (`bundle`) instead, and `ca-server` serves the documents.
 
+use mintmark_identity::bundle::{Bundle, JwtAuthority};
+use mintmark_identity::entry::is_dns_name;
+use mintmark_identity::jose::JwsAlgorithm;
+use mintmark_identity::jose::jwk::JwkMembers;
 use serde::Serialize;
-
-use crate::bundle::{Bundle, JwtAuthority};
-use crate::entry::is_dns_name;
-use crate::jose::JwsAlgorithm;
-use crate::jose::jwk::JwkMembers;
 
 /// The path of the discovery document, relative to the issuer (OpenID Connect Discovery section 4).
 pub const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
@@ -156,10 +155,10 @@ impl DiscoveryDocument {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+    use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::key_manager::{KeyAlgorithm, SigningKey};
 
     fn authority(kid: &str, algorithm: KeyAlgorithm) -> JwtAuthority {
         let key = SigningKey::generate(algorithm).unwrap();

@@ -6,10 +6,10 @@ use aws_lc_rs::encoding::AsDer as _;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::KeySize;
 use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair};
+use mintmark_identity::jose::{attach_signature, encode_signing_input};
 use serde_json::json;
 
 use super::*;
-use crate::jose::{attach_signature, encode_signing_input};
 use crate::testing::TokenSigner;
 
 const NOW: i64 = 1_800_000_000;
@@ -119,6 +119,7 @@ fn tokens_by_rsa_keys_verify() {
 #[test]
 fn every_claim_that_is_wrong_is_named() {
     use IdTokenError::{ClientIdMismatch, Expired, InvalidClaim, IssuerMismatch, NotYetValid};
+
     let signer = TokenSigner::new("k1");
     let refused =
         |changes: Value| verify(&signer.sign(&with(&changes)), &signer.key_set()).unwrap_err();

@@ -4,10 +4,11 @@
 //! permission. A resource with two IDs, such as an entry and its parent, is covered only if a single scope contains
 //! both, so an operator cannot bridge two scopes. See also `role` and `grant`.
 
-use crate::entry::RegistrationEntry;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::scope::Scope;
+use mintmark_identity::spiffe_id::SpiffeId;
+
 use crate::role::{OperatorRole, Permission, ScopedRole};
-use crate::scope::Scope;
-use crate::spiffe_id::SpiffeId;
 
 /// All roles of an operator, each with its scope.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

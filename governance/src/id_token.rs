@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::jose::jwk::Jwk;
+use mintmark_identity::jose::{CompactJws, CompactJwsError, JwsAlgorithm, parse_numeric_date};
+use mintmark_identity::json::{JsonError, JsonNode, JsonObject};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
-
-use crate::clock::Timestamp;
-use crate::jose::jwk::Jwk;
-use crate::jose::{CompactJws, CompactJwsError, JwsAlgorithm, parse_numeric_date};
-use crate::json::{JsonError, JsonNode, JsonObject};
 
 /// Maximum size of a token in bytes. It is generous because a user may be in hundreds of groups.
 pub const ID_TOKEN_BYTES_MAX: usize = 64 << 10;

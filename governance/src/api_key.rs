@@ -7,12 +7,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entropy::{Entropy, draw_bytes};
+use mintmark_identity::secret::SecretBytes;
 use sha2::{Digest as _, Sha256};
 
-use crate::clock::Timestamp;
-use crate::entropy::{Entropy, draw_bytes};
 use crate::operator::OperatorId;
-use crate::secret::SecretBytes;
 
 /// Maximum lifetime of a secret.
 pub const SECRET_LIFETIME_MAX: Duration = Duration::from_hours(90 * 24);
@@ -195,8 +195,9 @@ impl FromStr for ApiKeySecret {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use mintmark_identity::entropy::SeededEntropy;
+
     use super::*;
-    use crate::entropy::SeededEntropy;
 
     const DAY: i64 = 86_400;
 

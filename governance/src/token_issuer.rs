@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_identity::selector::{Selector, Selectors};
+
 use crate::id_token::IdToken;
-use crate::selector::{Selector, Selectors};
 
 /// Maximum length of an issuer's name in bytes.
 pub const ISSUER_NAME_MAX: usize = 64;
@@ -393,10 +394,10 @@ impl TokenIssuer {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use mintmark_identity::clock::Timestamp;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::clock::Timestamp;
     use crate::id_token::ProviderKeys;
     use crate::testing::TokenSigner;
 

@@ -4,12 +4,11 @@
 //! everything that the approver was shown. Verification is a pure function, so all servers reach the same result.
 //! `ca-server/state` decides who may approve.
 
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::jose::JwsAlgorithm;
+use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey};
+use mintmark_identity::random_id;
 use sha2::{Digest as _, Sha256};
-
-use crate::clock::Timestamp;
-use crate::jose::JwsAlgorithm;
-use crate::key_manager::{KeyAlgorithm, KeyError, SigningKey};
-use crate::random_id::random_id;
 
 /// Domain separator for the action hash.
 const ACTION_CONTEXT: &[u8] = b"mintmark action v1";

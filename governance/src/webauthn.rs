@@ -11,10 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use der::asn1::UintRef;
 use der::{Decode as _, Sequence};
+use mintmark_identity::jose::JwsAlgorithm;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
-
-use crate::jose::JwsAlgorithm;
 
 /// Maximum length of an origin in bytes. It is part of every assertion.
 const PAGE_LENGTH_MAX: usize = 128;
@@ -207,8 +206,9 @@ pub fn der_to_fixed_width_signature(der: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+    use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
+
     use super::*;
-    use crate::key_manager::{KeyAlgorithm, SigningKey};
     use crate::testing::SoftwareAuthenticator;
 
     #[test]
