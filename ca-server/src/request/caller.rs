@@ -1,187 +1,14 @@
-//! Identifies the caller of a request.
-//!
-//! - A caller on the admin socket is the local administrator.
-//! - Over TCP, the certificate chain must lead to one of the cluster's own authorities that is not currently revoked.
-//!   Rights come from the current state, never from the time of the handshake.
-//! - A chain is verified once per connection and change of authorities, at most once a second if it is rejected, and
-//!   never under the state lock.
+//! Identifies the caller of a request against the current state, without verifying a chain under the state lock.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use mintmark_access::Caller;
+use mintmark_access::connection::ConnectionIdentity;
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::cluster_trust::ClusterAuthorities;
-use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
+use mintmark_identity::svid::x509::VerifiedX509Svid;
 use mintmark_runtime::grpc::ConnectionInfo;
-use mintmark_runtime::network::ConnectionPeer;
-
-use crate::policy::permit::{CallerRights, operator_key_hash};
-use crate::policy::{Caller, svid_status};
-use crate::state::State;
-
-/// A connection's peer identity, verified against the authorities that the cluster trusted at the time.
-#[derive(Debug, Clone)]
-pub struct ConnectionIdentity {
-    trust: Option<Arc<ClusterAuthorities>>,
-    unresolved_caller: UnresolvedCaller,
-}
-
-#[derive(Debug, Clone)]
-enum UnresolvedCaller {
-    /// A caller who is not looked up in the state.
-    Caller(Caller),
-    /// The holder of an X.509-SVID that verified, and the address of that holder.
-    Svid(Arc<VerifiedX509Svid>, String),
-}
-
-/// The result of verifying a chain, cached for later requests on its connection.
-struct CachedIdentity {
-    trust: Option<Arc<ClusterAuthorities>>,
-    /// Set if verification succeeded.
-    svid: Option<Arc<VerifiedX509Svid>>,
-    /// The last rejection and its time. It may be transient if a clock was wrong.
-    refused: Option<(Caller, Timestamp)>,
-}
-
-/// How long a rejection is cached.
-const REFUSAL_CACHE_TTL: Duration = Duration::from_secs(1);
-
-impl ConnectionIdentity {
-    /// Verifies a connection's peer against `trust`.
-    #[must_use]
-    pub fn from_connection(
-        trust: Option<Arc<ClusterAuthorities>>,
-        info: Option<&ConnectionInfo>,
-        now: Timestamp,
-    ) -> Self {
-        let who = UnresolvedCaller::by(trust.as_ref(), info, now);
-        Self {
-            trust,
-            unresolved_caller: who,
-        }
-    }
-
-    /// Returns the connection's cached result, if verifying again with the same authorities would give the same one.
-    fn earlier(info: Option<&ConnectionInfo>, now: Timestamp) -> Option<Self> {
-        let info = info?;
-        let known = info.cache.get::<CachedIdentity>()?;
-        let ConnectionPeer::Tcp(address) = &info.peer else {
-            return None;
-        };
-        let source = address.ip().to_string();
-        let holds = |svid: &&Arc<VerifiedX509Svid>| svid.chain_validity.contains(now);
-        let is_recent = |(_, at): &&(Caller, Timestamp)| {
-            *at <= now && now < at.saturating_add(REFUSAL_CACHE_TTL)
-        };
-        let who = if let Some(svid) = known.svid.as_ref().filter(holds) {
-            UnresolvedCaller::Svid(Arc::clone(svid), source)
-        } else {
-            let (caller, _) = known.refused.as_ref().filter(is_recent)?;
-            UnresolvedCaller::Caller(caller.clone())
-        };
-        let trust = known.trust.clone();
-        Some(Self {
-            trust,
-            unresolved_caller: who,
-        })
-    }
-
-    /// Returns true if the cluster's authorities are unchanged. The list is rebuilt on every change, so a revocation is
-    /// never missed.
-    #[must_use]
-    pub fn is_current(&self, state: &State) -> bool {
-        match (&self.trust, state.cluster_authorities()) {
-            (Some(by), Some(now)) => Arc::ptr_eq(by, &now),
-            (None, None) => true,
-            _ => false,
-        }
-    }
-
-    /// When the caller's SVID expires. `None` if it presented no valid one.
-    #[must_use]
-    pub fn svid_expiry(&self) -> Option<Timestamp> {
-        match &self.unresolved_caller {
-            UnresolvedCaller::Caller(_) => None,
-            UnresolvedCaller::Svid(svid, _) => Some(svid.validity.not_after),
-        }
-    }
-
-    /// Resolves the caller against the current state.
-    #[must_use]
-    pub fn caller(&self, state: &State, now: Timestamp) -> Caller {
-        match &self.unresolved_caller {
-            UnresolvedCaller::Caller(caller) => caller.clone(),
-            UnresolvedCaller::Svid(svid, source) => {
-                let end = svid.validity.not_after;
-                // An agent's expiry is reported through its standing instead.
-                if now >= end && !svid.spiffe_id.is_agent() {
-                    return Caller::with_expired_svid(
-                        format!("it expired at {end}"),
-                        source.clone(),
-                    );
-                }
-                Caller::verified(svid, standing_of(svid, state, now), source.clone())
-            }
-        }
-    }
-}
-
-impl UnresolvedCaller {
-    fn by(
-        trust: Option<&Arc<ClusterAuthorities>>,
-        info: Option<&ConnectionInfo>,
-        now: Timestamp,
-    ) -> Self {
-        let Some(info) = info else {
-            return Self::Caller(Caller::anonymous("unknown".to_owned()));
-        };
-        let source = match &info.peer {
-            ConnectionPeer::Unix(_) => return Self::Caller(Caller::local()),
-            ConnectionPeer::Tcp(address) => address.ip().to_string(),
-        };
-        if info.peer_certificates.is_empty() {
-            return Self::Caller(Caller::anonymous(source));
-        }
-        let Some(trust) = trust else {
-            return Self::Caller(Caller::with_expired_svid(
-                "there is no cluster yet".to_owned(),
-                source,
-            ));
-        };
-        match trust.verify(&info.peer_certificates, now, Usage::Client) {
-            Ok(svid) => {
-                let svid = Arc::new(svid);
-                info.cache.set(Arc::new(CachedIdentity {
-                    trust: Some(Arc::clone(trust)),
-                    svid: Some(Arc::clone(&svid)),
-                    refused: None,
-                }));
-                Self::Svid(svid, source)
-            }
-            Err(error) => {
-                let why = error.to_string();
-                let caller = match error {
-                    X509SvidError::ForeignAuthority { .. } => {
-                        Caller::with_untrusted_svid(why, source)
-                    }
-                    _ => Caller::with_expired_svid(why, source),
-                };
-                let known = info.cache.get::<CachedIdentity>();
-                let by_same = |known: &Arc<CachedIdentity>| {
-                    let before = known.trust.as_ref();
-                    before.is_some_and(|before| Arc::ptr_eq(before, trust))
-                };
-                info.cache.set(Arc::new(CachedIdentity {
-                    trust: Some(Arc::clone(trust)),
-                    svid: known.filter(by_same).and_then(|known| known.svid.clone()),
-                    refused: Some((caller.clone(), now)),
-                }));
-                Self::Caller(caller)
-            }
-        }
-    }
-}
+use mintmark_state::State;
 
 /// Returns the connection's SVID, if it verifies.
 #[must_use]
@@ -191,10 +18,7 @@ pub fn verified_svid(
     now: Timestamp,
 ) -> Option<Arc<VerifiedX509Svid>> {
     let trust = consensus.read(State::cluster_authorities);
-    match ConnectionIdentity::from_connection(trust, info, now).unresolved_caller {
-        UnresolvedCaller::Svid(svid, _) => Some(svid),
-        UnresolvedCaller::Caller(_) => None,
-    }
+    ConnectionIdentity::from_connection(trust, info, now).into_svid()
 }
 
 /// Resolves the caller of a request.
@@ -204,29 +28,15 @@ pub fn resolve_caller(
     consensus: &Consensus,
     now: Timestamp,
 ) -> Caller {
-    let mut shown = ConnectionIdentity::earlier(info, now);
+    let mut identity = ConnectionIdentity::cached(info, now);
     loop {
-        let looked = consensus.read(|state| match &shown {
-            Some(shown) if shown.is_current(state) => Ok(shown.caller(state, now)),
+        let resolved = consensus.read(|state| match &identity {
+            Some(identity) if identity.is_current(state) => Ok(identity.caller(state, now)),
             _ => Err(state.cluster_authorities()),
         });
-        match looked {
+        match resolved {
             Ok(caller) => return caller,
-            Err(trust) => shown = Some(ConnectionIdentity::from_connection(trust, info, now)),
+            Err(trust) => identity = Some(ConnectionIdentity::from_connection(trust, info, now)),
         }
-    }
-}
-
-/// Looks up the rights of a verified SVID in the state.
-fn standing_of(svid: &VerifiedX509Svid, state: &State, now: Timestamp) -> CallerRights {
-    let id = &svid.spiffe_id;
-    let mut entries = state.entries_by_spiffe_id(id);
-    CallerRights {
-        admin: entries.any(|entry| entry.admin && entry.is_live(now)),
-        agent: id
-            .is_agent()
-            .then(|| svid_status::check_agent_svid(svid, state, now)),
-        roles: svid_status::operator_roles(id, operator_key_hash(svid).as_ref(), state, now),
-        approvals_enabled: state.approval_rule().is_some(),
     }
 }

@@ -6,15 +6,15 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::permitted_scopes::PermittedScopes;
+use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::WorkloadSecret;
+use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
-use crate::state::{Holder, NearMatch, NodeNameConflict, Origin, Privilege, State, Step, Target};
+use mintmark_state::{Holder, NearMatch, NodeNameConflict, Origin, Privilege, State, Step, Target};
 
 /// The visible end of a path to an identity or a secret.
 #[derive(Debug)]
@@ -335,13 +335,13 @@ fn parsed(text: &str) -> Option<SpiffeId> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::permitted_scopes::ScopedRoles;
-    use mintmark_identity::role::{OperatorRole, Permission, ScopedRole};
+    use mintmark_governance::permitted_scopes::ScopedRoles;
+    use mintmark_governance::role::{OperatorRole, Permission, ScopedRole};
     use mintmark_proto::mintmark::raft::v1::command::Body;
     use mintmark_proto::mintmark::raft::v1::{UpdateEntries, update_entries};
 
     use super::*;
-    use crate::state::testing::{TestCluster, admin_actor, entry, leaves};
+    use mintmark_state::testing::{TestCluster, admin_actor, entry, leaves};
 
     #[test]
     fn a_tenant_sees_the_event_of_its_entry_but_nothing_of_another_scope() {

@@ -1,10 +1,10 @@
 //! The table of actions, one per RPC, and the roles that may perform them.
 //!
 //! For SPIRE's methods the table matches SPIRE's default policy, so that its agents, CLI and API clients behave as
-//! expected. Operators are authorized by the action's permission, which `mintmark_identity::role` maps to operator
+//! expected. Operators are authorized by the action's permission, which `mintmark_governance::role` maps to operator
 //! roles. No operator role grants an action that has no permission.
 
-use mintmark_identity::role::{self, Permission};
+use mintmark_governance::role::{self, Permission};
 use mintmark_runtime::metrics::svids::SvidKind;
 
 /// A built-in role that follows from how the caller authenticated.

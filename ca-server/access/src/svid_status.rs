@@ -1,4 +1,4 @@
-//! Checks whether the verified SVID (`request::caller`) of an agent or operator is still accepted.
+//! Checks whether the verified SVID (`connection`) of an agent or operator is still accepted.
 //!
 //! An agent may use its latest SVID, and also the previous one until it has presented the latest. Neither is accepted
 //! after it expires, or after the agent is banned or evicted. An operator is accepted until the session ends or the
@@ -6,12 +6,12 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::spki_sha256;
-use mintmark_identity::permitted_scopes::ScopedRoles;
+use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 
 use super::{AgentDenial, OperatorDenial};
-use crate::state::State;
+use mintmark_state::State;
 
 /// Checks an agent's SVID and returns its serial number.
 ///

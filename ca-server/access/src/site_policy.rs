@@ -1,7 +1,7 @@
 //! The input and output of the site policy, and its evaluator.
 //!
 //! The policy runs in a child process (`mintmark policy evaluate`) with time and memory limits, so a faulty policy can
-//! deny an action but never stop a server. `event` builds its input, and `request::site_policy` enforces the verdict.
+//! deny an action but never stop a server. `event` builds its input, and the server enforces the verdict.
 
 mod event;
 
@@ -46,7 +46,7 @@ pub struct PolicyVerdict {
 #[derive(Debug, Clone)]
 pub struct PolicyEvaluator {
     program: &'static Path,
-    turns: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 impl PolicyEvaluator {
@@ -55,7 +55,7 @@ impl PolicyEvaluator {
     pub fn new(program: &'static Path) -> Self {
         Self {
             program,
-            turns: Arc::new(Semaphore::new(EVALUATIONS_MAX)),
+            slots: Arc::new(Semaphore::new(EVALUATIONS_MAX)),
         }
     }
 
@@ -64,29 +64,29 @@ impl PolicyEvaluator {
     /// # Errors
     /// If evaluation fails.
     pub async fn check(&self, policy: &str) -> Result<(), String> {
-        let question = PolicyQuery {
+        let query = PolicyQuery {
             policy: policy.to_owned(),
             events: vec![PolicyEvent::empty()],
         };
-        self.evaluate(&question).await.map(drop)
+        self.evaluate(&query).await.map(drop)
     }
 
-    /// Returns the policy's verdict on each event.
+    /// Reslots the policy's verdict on each event.
     ///
     /// # Errors
     /// If the child process fails or the policy has an error.
-    pub async fn evaluate(&self, question: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
-        let _turn = self.turns.acquire().await;
-        let input = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    pub async fn evaluate(&self, query: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
+        let _slot = self.slots.acquire().await;
+        let input = serde_json::to_vec(query).map_err(|error| error.to_string())?;
         let arguments = ["policy", "evaluate"];
-        let answer = run_with_input(self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
-        let answer = answer.map_err(|error| {
+        let output = run_with_input(self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
+        let output = output.map_err(|error| {
             format!("it cannot be evaluated within its limits of time and memory: {error}")
         })?;
         let verdicts: Vec<PolicyVerdict> =
-            serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        if verdicts.len() != question.events.len() {
-            return Err("it did not judge everything".to_owned());
+            serde_json::from_slice(&output).map_err(|error| error.to_string())?;
+        if verdicts.len() != query.events.len() {
+            return Err("it did not return a verdict for every event".to_owned());
         }
         match verdicts.iter().find_map(|one| one.error.clone()) {
             Some(error) => Err(error),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::role::{OperatorRole, ScopedRole};
+use mintmark_governance::role::{OperatorRole, ScopedRole};
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::Refusal;
@@ -16,10 +16,10 @@ use mintmark_proto::mintmark::state::v1::Entry;
 
 use super::permit::CallerRights;
 use super::*;
-use crate::state::testing::{
+use mintmark_state::testing::{
     TestCluster, admin_actor, entry, local_actor, operator_actor, unidentified_actor,
 };
-use crate::state::{Needs, every_command, required_permission};
+use mintmark_state::{Needs, every_command, required_permission};
 
 const AGENT: &str = "spiffe://example.org/spire/agent/join_token/a";
 

@@ -1,4 +1,4 @@
-//! This server's SVIDs for `spiffe://<trust domain>/spire/server`, renewed by `app::own_svid_renewal`.
+//! This server's SVIDs for `spiffe://<trust domain>/spire/server`, which it presents to callers.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -12,9 +12,9 @@ pub struct OwnSvid(Arc<RwLock<Vec<IssuedSvid>>>);
 
 /// An SVID and the authority that signed it.
 #[derive(Debug, Clone)]
-pub(crate) struct IssuedSvid {
-    pub(crate) svid: Arc<X509Svid>,
-    pub(crate) authority_id: String,
+pub struct IssuedSvid {
+    pub svid: Arc<X509Svid>,
+    pub authority_id: String,
 }
 
 impl SvidSource for OwnSvid {
@@ -25,7 +25,7 @@ impl SvidSource for OwnSvid {
 }
 
 impl OwnSvid {
-    pub(crate) fn set(&self, svid: X509Svid, authority_id: String, now: Timestamp) {
+    pub fn set(&self, svid: X509Svid, authority_id: String, now: Timestamp) {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         all.retain(|old| old.authority_id != authority_id && now < old.svid.validity().not_after);
         let svid = Arc::new(svid);
@@ -33,7 +33,8 @@ impl OwnSvid {
     }
 
     /// Returns the latest SVID from each authority, oldest first.
-    pub(crate) fn by_authority(&self) -> Vec<IssuedSvid> {
+    #[must_use]
+    pub fn by_authority(&self) -> Vec<IssuedSvid> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
         all.clone()
     }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::spki_sha256;
-use mintmark_identity::permitted_scopes::{PermittedScopes, ScopedRoles};
-use mintmark_identity::role::Permission;
+use mintmark_governance::permitted_scopes::{PermittedScopes, ScopedRoles};
+use mintmark_governance::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use mintmark_proto::mintmark::raft::v1::actor::Source;
@@ -18,8 +18,9 @@ use mintmark_runtime::network::rate_limit_address;
 use thiserror::Error;
 
 use super::{Action, CallerRole, ScopedState};
-use crate::request::import::Import;
-use crate::state::State;
+use mintmark_proto::header::Import;
+use crate::proposer::{ApprovalHeaders, Proposer};
+use mintmark_state::State;
 
 /// The reason why an agent's SVID is rejected even though it verifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -278,7 +279,17 @@ impl Caller {
     }
 }
 
-/// Proof that a caller is authorized to perform one action, once.
+/// Proof that a caller is authorized to perform one action, once. Only [`decide`](crate::decide) creates one:
+///
+/// ```
+/// use mintmark_access::{Action, Caller, decide};
+/// assert!(decide(&Caller::anonymous("192.0.2.1".into()), Action::IssueJwt).is_err());
+/// ```
+///
+/// ```compile_fail,E0624
+/// use mintmark_access::{Action, Caller, CallerRole, Permit};
+/// let _ = Permit::grant(&Caller::anonymous("192.0.2.1".into()), Action::IssueJwt, CallerRole::Agent);
+/// ```
 #[derive(Debug)]
 #[must_use = "a permit that is not used permits nothing"]
 pub struct Permit {
@@ -287,13 +298,14 @@ pub struct Permit {
     agent: Option<AgentCaller>,
     permit_basis: PermitBasis,
     import: Option<Import>,
+    approval: ApprovalHeaders,
 }
 
 /// The basis on which a permit was granted.
 #[derive(Debug)]
 enum PermitBasis {
     /// A built-in caller role.
-    Standing,
+    BuiltInRole,
     /// Roles from grants.
     Roles(RoleHolder),
 }
@@ -313,7 +325,7 @@ pub fn operator_key_hash(svid: &VerifiedX509Svid) -> Option<[u8; 32]> {
 }
 
 impl Permit {
-    /// Only `policy::decide` calls this.
+    /// Only `decide` calls this.
     pub(super) fn grant(caller: &Caller, action: Action, role: CallerRole) -> Self {
         let agent = match caller.identity() {
             CallerIdentity::Svid {
@@ -326,8 +338,9 @@ impl Permit {
             action,
             actor: caller.actor(role),
             agent,
-            permit_basis: PermitBasis::Standing,
+            permit_basis: PermitBasis::BuiltInRole,
             import: None,
+            approval: ApprovalHeaders::default(),
         }
     }
 
@@ -339,6 +352,7 @@ impl Permit {
             agent: None,
             permit_basis: PermitBasis::Roles(holder),
             import: None,
+            approval: ApprovalHeaders::default(),
         }
     }
 
@@ -355,6 +369,20 @@ impl Permit {
     #[must_use]
     pub fn import(&self) -> Option<&Import> {
         self.import.as_ref()
+    }
+
+    /// Attaches the approval metadata of the RPC.
+    pub fn with_approval(self, approval: ApprovalHeaders) -> Self {
+        Self { approval, ..self }
+    }
+
+    /// Returns the actor and approval metadata with which the caller's commands are proposed.
+    #[must_use]
+    pub fn proposer(&self) -> Proposer {
+        Proposer {
+            actor: self.actor.clone(),
+            approval: self.approval.clone(),
+        }
     }
 
     /// Replaces the actor with one that carries an authorization.
@@ -379,7 +407,7 @@ impl Permit {
     #[must_use]
     pub fn permitted_scopes(&self, state: &State, permission: Permission) -> PermittedScopes {
         match &self.permit_basis {
-            PermitBasis::Standing => PermittedScopes::everywhere(),
+            PermitBasis::BuiltInRole => PermittedScopes::everywhere(),
             PermitBasis::Roles(RoleHolder { id, key_sha256 }) => {
                 let scoped_roles =
                     state.roles_by_svid(id, key_sha256.as_ref(), state.last_command_time());

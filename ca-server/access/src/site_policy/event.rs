@@ -9,8 +9,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange, Leaf};
 use serde::{Deserialize, Serialize};
 
-use crate::state::DECISION_ACCEPTED;
-use crate::state::changes::{
+use mintmark_state::DECISION_ACCEPTED;
+use mintmark_state::changes::{
     LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, RecordedChange, SECRETS, is_relation, values_after,
     values_before,
 };
@@ -282,8 +282,8 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::{UpdateEntries, update_entries};
 
     use super::*;
-    use crate::state::changes::ChangeAssembler;
-    use crate::state::testing::{TestCluster, admin_actor, entry, leaves, spiffe_id_text};
+    use mintmark_state::changes::ChangeAssembler;
+    use mintmark_state::testing::{TestCluster, admin_actor, entry, leaves, spiffe_id_text};
 
     #[test]
     fn an_event_from_before_format_7_has_what_the_log_has() {
