@@ -28,7 +28,7 @@ use thiserror::Error;
 
 use super::batch::{Committed, LeafPosition};
 use super::prepared::{PreparedJwt, PreparedSvid, PreparedX509};
-use crate::state::State;
+use mintmark_state::State;
 
 /// Maximum time since the last contact with a quorum.
 pub const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);

@@ -18,9 +18,9 @@ use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use super::UpstreamAuthority;
 use crate::authority::lifecycle::LifecycleError;
 use crate::authority::rotation::{AuthorityRotation, RotationError};
-use crate::job_failures::{JobFailures, ServerJob};
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use crate::server_context::ServerContext;
-use crate::state::{FORMAT_EPOCHS, State};
+use mintmark_state::{FORMAT_EPOCHS, State};
 
 /// How often the upstream is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

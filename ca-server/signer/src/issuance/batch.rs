@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use super::admission::{Admission, Overloaded};
 use super::prepared::PreparedSvid;
-use crate::state::{FORMAT_FIRST, ISSUANCE_CLOCK_SKEW_MAX, State, intent_format};
+use mintmark_state::{FORMAT_FIRST, ISSUANCE_CLOCK_SKEW_MAX, State, intent_format};
 
 /// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;

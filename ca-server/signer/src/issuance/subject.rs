@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_identity::operator::OperatorId;
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::Serial;
 use mintmark_identity::validity::{TtlPolicy, Validity};
@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::raft::v1::intent;
 use mintmark_proto::mintmark::state::v1::Settings;
 
 use super::IssueError;
-use crate::state::{
+use mintmark_state::{
     DELEGATED_TOKEN_TTL_MAX, EXCHANGED_SVID_TTL_MAX, OPERATOR_SVID_TTL, ScheduledPod, State,
 };
 

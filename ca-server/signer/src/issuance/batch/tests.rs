@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::api::fixture::TestServer;
-use crate::code;
+use mintmark_proto::code;
 use crate::issuance::IssueError;
 use crate::request::error::ApiError;
 

@@ -18,7 +18,7 @@ use mintmark_identity::validity::Validity;
 
 use super::*;
 use crate::api::fixture::{START_TIME, TestServer};
-use crate::code::{self, Code};
+use mintmark_proto::code::{self, Code};
 use crate::issuance::IssueError;
 use crate::issuance::prepared::IssuingAuthority;
 use crate::issuance::subject::ResolvedSubject;

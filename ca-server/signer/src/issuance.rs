@@ -1,6 +1,6 @@
 //! Issues SVIDs in three steps: prepare, commit, sign.
 //!
-//! Each step consumes a type that only the previous step can produce. A [`policy::Permit`](crate::policy::Permit) and a
+//! Each step consumes a type that only the previous step can produce. A [`policy::Permit`](mintmark_access::Permit) and a
 //! `VerifiedCsr` yield a prepared SVID, the log turns it into a [`batch::Committed`], and only that can be signed.
 //! Skipping a step does not compile.
 
@@ -42,8 +42,8 @@ use self::release::{
     QuorumStatus, ReleaseError, SignedJwt, SignedX509, check_still_allowed, sign_jwt, sign_x509,
 };
 use self::subject::{POD_SVID_TTL_MIN, ResolvedSubject, SvidForm, SvidSubject};
-use crate::policy::Permit;
-use crate::state::{ISSUANCE_CLOCK_SKEW_MAX, ScheduledPod, State, authority_kind_name};
+use mintmark_access::Permit;
+use mintmark_state::{ISSUANCE_CLOCK_SKEW_MAX, ScheduledPod, State, authority_kind_name};
 
 /// A failure to issue an SVID.
 #[derive(Debug, Error)]

@@ -17,7 +17,7 @@ use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
 use prost::Message;
 use thiserror::Error;
 
-use crate::state::State;
+use mintmark_state::State;
 
 /// Why no statement can be made.
 #[derive(Debug, Error)]

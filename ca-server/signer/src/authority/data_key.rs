@@ -13,7 +13,7 @@ use mintmark_vault::seal::SealKey;
 use mintmark_vault::wrap::{VaultPublicKey, WrapContext, WrapError};
 use thiserror::Error;
 
-use crate::state::{DataKeyStep, State};
+use mintmark_state::{DataKeyStep, State};
 
 /// An error preparing a data key step.
 #[derive(Debug, Error)]

@@ -37,7 +37,7 @@ use super::lifecycle::{
 };
 use super::trust_domain_key_change;
 use super::upstream::{UpstreamError, UpstreamSetting};
-use crate::state::authority_kind_name;
+use mintmark_state::authority_kind_name;
 
 /// How often the job runs unless it is woken earlier.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

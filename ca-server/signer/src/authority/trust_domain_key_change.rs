@@ -18,7 +18,7 @@ use mintmark_vault::trust_domain_key::{
 };
 
 use super::statement::trust_domain_pin;
-use crate::state::State;
+use mintmark_state::State;
 
 /// The inputs for a new key, copied out of the state.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::upstream::{self, UpstreamAuthority, UpstreamError};
-use crate::state::new_authority_lifetime;
+use mintmark_state::new_authority_lifetime;
 
 /// Domain separator of the signature that proves that a server can use a key.
 const PROOF_CONTEXT: &[u8] = b"mintmark-authority-proof-v1\0";

@@ -1,0 +1,237 @@
+//! A server's vault: its key pair, which unwraps the cluster's data keys, which in turn decrypt vault records.
+//!
+//! A server whose KEK is missing is *sealed*. It replicates everything but decrypts nothing, reports that it is sealed,
+//! and can be unsealed later without a restart. Unwrapped data keys are kept only in memory, and decrypted signing keys
+//! in the [`keyring`]. The sealed records are stored in the replicated state and interpreted by `ca_server::authority`.
+
+#![allow(
+    missing_docs,
+    reason = "only this repository uses the crate: comments say what a name cannot"
+)]
+
+pub mod kek;
+pub mod keyring;
+pub mod seal;
+pub mod trust_domain_key;
+pub mod wrap;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mintmark_identity::entropy::Entropy;
+use mintmark_identity::secret::SecretBytes;
+use mintmark_proto::mintmark::state::v1::{VaultRecord, WrappedDataKey};
+use mintmark_runtime::disk::Disk;
+use thiserror::Error;
+
+use self::kek::{KekError, KekSource, SealedKeyPair};
+use self::seal::{SealContext, SealError, SealKey};
+use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
+
+/// An error using the vault.
+#[derive(Debug, Error)]
+pub enum VaultError {
+    #[error("this server is sealed: its key-encryption key is absent")]
+    Sealed,
+    /// The state holds no data key wrapped to this server.
+    #[error("data key {version} was not wrapped to this server")]
+    NoWrappedDataKey {
+        /// The version of the missing data key.
+        version: u32,
+    },
+    #[error("the cluster's data key cannot be decrypted")]
+    UndecryptableDataKey(#[source] WrapError),
+    #[error("vault record {name} cannot be decrypted")]
+    UndecryptableRecord { name: String, source: SealError },
+}
+
+/// The vault of this server.
+pub struct Vault {
+    file: PathBuf,
+    source: KekSource,
+    sealed: SealedKeyPair,
+    opened: Mutex<OpenedKeys>,
+}
+
+#[derive(Default)]
+struct OpenedKeys {
+    pair: Option<Arc<VaultKeyPair>>,
+    /// Keyed by cluster ID and version. A server only ever belongs to one cluster.
+    data_keys: BTreeMap<(Vec<u8>, u32), SealKey>,
+}
+
+impl Vault {
+    /// Opens the vault on disk, or creates one.
+    ///
+    /// # Errors
+    /// If the KEK is wrong, the file is corrupt, or there is no KEK to seal a new vault under.
+    pub fn open_or_create(
+        disk: &dyn Disk,
+        file: &Path,
+        source: KekSource,
+        entropy: &dyn Entropy,
+    ) -> Result<Self, OpenVaultError> {
+        if let Some(sealed) = SealedKeyPair::read(disk, file)? {
+            let pair = sealed.open(disk, &source)?;
+            return Ok(Self::new(file, source, sealed, pair));
+        }
+        source.create_if_absent(disk, entropy)?;
+        let made = SealedKeyPair::create(disk, file, &source, entropy)?;
+        let (sealed, pair) = made.ok_or(OpenVaultError::NoKek)?;
+        Ok(Self::new(file, source, sealed, Some(pair)))
+    }
+
+    fn new(
+        file: &Path,
+        source: KekSource,
+        sealed: SealedKeyPair,
+        pair: Option<VaultKeyPair>,
+    ) -> Self {
+        let opened = OpenedKeys {
+            pair: pair.map(Arc::new),
+            data_keys: BTreeMap::new(),
+        };
+        Self {
+            file: file.to_owned(),
+            source,
+            sealed,
+            opened: Mutex::new(opened),
+        }
+    }
+
+    /// Returns true if the KEK is missing.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.lock().pair.is_none()
+    }
+
+    /// Tries to load the KEK again, and returns true if the vault is now unsealed.
+    ///
+    /// # Errors
+    /// If a KEK is now present but wrong.
+    pub fn try_unseal(&self, disk: &dyn Disk) -> Result<bool, KekError> {
+        if !self.is_sealed() {
+            return Ok(true);
+        }
+        let pair = self.sealed.open(disk, &self.source)?;
+        let found = pair.is_some();
+        self.lock().pair = pair.map(Arc::new);
+        Ok(found)
+    }
+
+    /// Returns the public key that other servers wrap data keys to.
+    #[must_use]
+    pub fn public_key(&self) -> &VaultPublicKey {
+        self.sealed.public_key()
+    }
+
+    /// Unwraps and caches a data key that was wrapped to this server.
+    ///
+    /// # Errors
+    /// [`VaultError::Sealed`] without a KEK. Any other error means that the key was not wrapped to this server.
+    pub fn data_key(
+        &self,
+        cluster_id: &[u8],
+        wrapped: &WrappedDataKey,
+    ) -> Result<SealKey, VaultError> {
+        let cached = (cluster_id.to_vec(), wrapped.version);
+        let mut opened = self.lock();
+        if let Some(key) = opened.data_keys.get(&cached) {
+            return Ok(key.clone());
+        }
+        let pair = opened.pair.clone().ok_or(VaultError::Sealed)?;
+        let context = WrapContext {
+            cluster_id,
+            data_key_version: wrapped.version,
+        };
+        let key = pair
+            .unwrap(&context, &wrapped.wrapped)
+            .map_err(VaultError::UndecryptableDataKey)?;
+        opened.data_keys.insert(cached, key.clone());
+        Ok(key)
+    }
+
+    /// Drops cached data keys older than `version`, once no record is sealed under them.
+    pub fn forget_data_keys_before(&self, version: u32) {
+        self.lock().data_keys.retain(|(_, own), _| *own >= version);
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, OpenedKeys> {
+        // Poisoning is harmless: every critical section only reads or replaces whole values.
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for Vault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Vault")
+            .field("file", &self.file)
+            .field("sealed", &self.is_sealed())
+            .finish_non_exhaustive()
+    }
+}
+
+/// An error opening or creating the vault.
+#[derive(Debug, Error)]
+pub enum OpenVaultError {
+    /// The KEK or the sealed file cannot be used.
+    #[error("the vault cannot be opened")]
+    Kek(#[from] KekError),
+    /// There is no vault yet, and no KEK to seal a new one under.
+    #[error("a new vault needs a key-encryption key, and the configured one is absent")]
+    NoKek,
+}
+
+/// Seals `plaintext` as the vault record `name`.
+///
+/// # Errors
+/// If encryption fails.
+pub fn seal_record(
+    data_key: &SealKey,
+    version: u32,
+    cluster_id: &[u8],
+    name: &str,
+    plaintext: &[u8],
+    entropy: &dyn Entropy,
+) -> Result<VaultRecord, VaultError> {
+    let context = SealContext {
+        cluster_id,
+        version,
+        name,
+    };
+    let sealed = data_key
+        .seal(&context, plaintext, entropy)
+        .map_err(|source| VaultError::UndecryptableRecord {
+            name: name.to_owned(),
+            source,
+        })?;
+    Ok(VaultRecord {
+        name: name.to_owned(),
+        data_key_version: version,
+        sealed,
+    })
+}
+
+/// Decrypts a vault record.
+///
+/// # Errors
+/// If the record was modified, or was sealed under another key, cluster or name.
+pub fn open_record(
+    data_key: &SealKey,
+    cluster_id: &[u8],
+    record: &VaultRecord,
+) -> Result<SecretBytes, VaultError> {
+    let context = SealContext {
+        cluster_id,
+        version: record.data_key_version,
+        name: &record.name,
+    };
+    data_key
+        .open(&context, &record.sealed)
+        .map_err(|source| VaultError::UndecryptableRecord {
+            name: record.name.clone(),
+            source,
+        })
+}
