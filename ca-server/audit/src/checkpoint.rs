@@ -4,18 +4,14 @@
 //! server has applied, and the state accepts it only if it extends the previous one. [`super::witnesses`] collects
 //! cosignatures.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::{Consensus, ProposeError, RaftRole};
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, SignCheckpoint, command};
-use mintmark_proto::mintmark::state::v1::Checkpoint as Record;
-use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_signer::{AuditLogKey, KeyringError};
 use mintmark_state::State;
-use mintmark_tlog::Checkpoint;
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -26,12 +22,9 @@ const FOLLOWER_SIGNING_DELAY: Duration = Duration::from_secs(15);
 
 /// An error signing a checkpoint.
 #[derive(Debug, Error)]
-pub enum CheckpointJobError {
+enum CheckpointJobError {
     #[error("the log key is not usable")]
     Keyring(#[from] KeyringError),
-    /// The checkpoint note could not be signed.
-    #[error("the checkpoint cannot be signed: {0}")]
-    SigningFailed(String),
     /// The command could not be proposed.
     #[error("the log did not take the checkpoint")]
     Propose(#[from] ProposeError),
@@ -40,93 +33,44 @@ pub enum CheckpointJobError {
     Refused(String),
 }
 
-/// An unsigned checkpoint and the sealed log key.
-struct CheckpointDraft {
-    checkpoint: Checkpoint,
-    record: SealedRecord,
+/// Returns true if the tree has grown since the last checkpoint.
+fn is_due(state: &State) -> bool {
+    let signed_size = state.latest_checkpoint().map(|last| last.size);
+    state.log_key().is_some() && signed_size.is_none_or(|size| size < state.audit_size())
 }
 
-/// Prepares the next checkpoint, or returns `None` if the tree has not grown.
-fn draft(state: &State, node_id: u64) -> Option<Result<CheckpointDraft, KeyringError>> {
-    let key = state.log_key()?;
-    let (size, root) = (state.audit_size(), state.audit_root());
-    if state
-        .latest_checkpoint()
-        .is_some_and(|last| last.size >= size)
-    {
-        return None;
-    }
-    let checkpoint = Checkpoint {
-        origin: key.origin.clone(),
-        size,
-        root,
-    };
-    let record = SealedRecord::find(state, node_id, &key.vault_record);
-    Some(record.map(|record| CheckpointDraft { checkpoint, record }))
-}
-
-pub fn start_signing_checkpoints(
-    host: &Host,
-    consensus: Consensus,
-    keyring: Arc<Keyring>,
-    tasks: &Tasks,
-) {
+pub fn start_signing_checkpoints(consensus: Consensus, log_key: AuditLogKey, tasks: &Tasks) {
     let schedule = PeriodicSchedule::new(
         CHECKPOINT_INTERVAL_MIN,
         LoopWaker::new(),
         tasks.cancellation_token(),
     );
-    tasks.spawn(
-        "checkpoints",
-        run(host.clone(), consensus, keyring, schedule),
-    );
+    tasks.spawn("checkpoints", run(consensus, log_key, schedule));
 }
 
-async fn run(
-    host: Host,
-    consensus: Consensus,
-    keyring: Arc<Keyring>,
-    mut schedule: PeriodicSchedule,
-) {
+async fn run(consensus: Consensus, log_key: AuditLogKey, mut schedule: PeriodicSchedule) {
     let mut due_since: Option<Instant> = None;
     while schedule.next().await {
-        let node_id = keyring.node_id();
-        let Some(draft) = consensus.read(|state| draft(state, node_id)) else {
+        if !consensus.read(is_due) {
             due_since = None;
             continue;
-        };
+        }
         let since = *due_since.get_or_insert_with(Instant::now);
         if consensus.role() != RaftRole::Leader && since.elapsed() < FOLLOWER_SIGNING_DELAY {
             continue;
         }
-        match sign(&host, &consensus, &keyring, draft).await {
+        match sign(&consensus, &log_key).await {
             Ok(()) => due_since = None,
             Err(error) => tracing::debug!(%error, "no checkpoint was signed"),
         }
     }
 }
 
-async fn sign(
-    host: &Host,
-    consensus: &Consensus,
-    keyring: &Keyring,
-    draft: Result<CheckpointDraft, KeyringError>,
-) -> Result<(), CheckpointJobError> {
-    let CheckpointDraft { checkpoint, record } = draft?;
-    let signer = keyring.log_signer(&checkpoint.origin, &record)?;
-    let note = signer
-        .sign(&checkpoint.to_text())
-        .map_err(|error| CheckpointJobError::SigningFailed(error.to_string()))?;
-    let record = Record {
-        size: checkpoint.size,
-        root: checkpoint.root.to_vec(),
-        note: note.to_string(),
-        signed_at_ms: host.clock.now().unix_millis(),
-    };
-    let actor = Actor::server(keyring.node_id());
+async fn sign(consensus: &Consensus, log_key: &AuditLogKey) -> Result<(), CheckpointJobError> {
     let body = command::Body::SignCheckpoint(SignCheckpoint {
-        checkpoint: Some(record),
+        checkpoint: Some(log_key.sign_checkpoint()?),
     });
+    let actor = Actor::server(consensus.node_id());
     let result = consensus.propose(body, actor, None).await?.result;
     match result.refusal() {
         Refusal::Unspecified => Ok(()),

@@ -11,15 +11,12 @@ use aws_lc_rs::hmac;
 use mintmark_events::action::matches_action_pattern;
 use mintmark_events::document::{HIDDEN_ID_PREFIX, LeafDocument};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::secret::SecretBytes;
 use mintmark_signer::KeyringError;
 use mintmark_state::{DECISION_ACCEPTED, DECISION_DENIED};
 use serde::Serialize;
 
 use super::{SinkError, SinkLeaf};
 
-/// Domain separator for deriving the commitment key.
-const PURPOSE: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the audit log";
 /// Hex digits in a commitment (128 bits).
 const HIDDEN_DIGITS: usize = 32;
 /// Prefixes of the names to hide: a SPIFFE ID, or the hash of an overlong one.
@@ -46,16 +43,14 @@ impl ActionFilter {
     }
 }
 
-/// Provides a secret that only the servers share, and that is stable for as long as the log's origin is.
+/// Provides an HMAC key that only the servers share, and that is stable for as long as the log's origin is.
 #[derive(Clone)]
-pub struct IdHidingSecret(Arc<dyn Fn() -> Result<SecretBytes, KeyringError> + Send + Sync>);
+pub struct IdHidingSecret(Arc<dyn Fn() -> Result<hmac::Key, KeyringError> + Send + Sync>);
 
 impl IdHidingSecret {
     /// Wraps `read`, which is called whenever the secret is needed.
     #[must_use]
-    pub fn new(
-        read: impl Fn() -> Result<SecretBytes, KeyringError> + Send + Sync + 'static,
-    ) -> Self {
+    pub fn new(read: impl Fn() -> Result<hmac::Key, KeyringError> + Send + Sync + 'static) -> Self {
         Self(Arc::new(read))
     }
 }
@@ -126,7 +121,7 @@ impl SinkRecordFormatter {
         let commitments = self
             .id_hiding_secret
             .as_ref()
-            .map(IdHider::derive)
+            .map(IdHider::new)
             .transpose()?;
         leaves
             .map(|leaf| record(leaf.document, log_origin, commitments.as_ref()))
@@ -206,14 +201,12 @@ impl SinkRecord {
 struct IdHider(hmac::Key);
 
 impl IdHider {
-    fn derive(secret: &IdHidingSecret) -> Result<Self, SinkError> {
-        let secret = (secret.0)().map_err(|error| SinkError::Failed {
+    fn new(secret: &IdHidingSecret) -> Result<Self, SinkError> {
+        let key = (secret.0)().map_err(|error| SinkError::Failed {
             resource: "the key that hides SPIFFE IDs".to_owned(),
             source: error.into(),
         })?;
-        let secret = hmac::Key::new(hmac::HMAC_SHA256, secret.expose());
-        let key = hmac::sign(&secret, PURPOSE);
-        Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, key.as_ref())))
+        Ok(Self(key))
     }
 
     /// Returns a commitment with the length of a hex SHA-256 hash.

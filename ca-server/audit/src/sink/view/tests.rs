@@ -12,7 +12,9 @@ use super::*;
 const LOG: &str = "example.org/audit/1";
 
 fn secret(byte: u8) -> Option<IdHidingSecret> {
-    Some(IdHidingSecret::new(move || Ok(vec![byte; 32].into())))
+    Some(IdHidingSecret::new(move || {
+        Ok(hmac::Key::new(hmac::HMAC_SHA256, &[byte; 32]))
+    }))
 }
 
 fn shown(view: &SinkRecordFormatter, leaf: &wire::Leaf, log: &str) -> Vec<SinkRecord> {
