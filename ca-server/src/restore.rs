@@ -1,169 +1,114 @@
-//! Restores a cluster from a backup, or from the data of its last remaining server.
+//! Restores a server's data directory from a backup, or from the data of the cluster's last remaining server.
 //!
-//! The new server is the only member of its cluster, in a new epoch, and starts only if everything was written. Access that
-//! was removed in the lost period, according to a copy of the audit log, is removed again before it starts. `state::epoch`
-//! defines what an epoch changes, and `backup` creates backups.
+//! The new server is the only member of its cluster, in a new epoch. Its membership file is written last, so it starts
+//! only if everything else was written. The steps themselves are in `mintmark_backup::restore`.
 
-pub mod denials;
-pub mod log_copy;
-mod new_epoch;
-pub mod replay;
-mod salvage;
 pub mod source_cluster;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mintmark_consensus::OpenError;
+use mintmark_backup::content::{self, BackupContentError, VerifiedBackup};
+use mintmark_backup::restore::denials::LostDenial;
+use mintmark_backup::restore::new_epoch::{FirstServer, NewEpoch, trust_domain_pin_of};
+use mintmark_backup::restore::{NewEpochError, RestoreReport, salvage};
 use mintmark_consensus::store::leaves::LeafStore;
 use mintmark_consensus::store::{StoreError, StorePaths};
-use mintmark_identity::clock::Timestamp;
+use mintmark_consensus::{ClusterId, OpenError, RaftConfig, SalvagedMember, salvage_member};
 use mintmark_identity::statement::TrustDomainKeyPin;
-use mintmark_runtime::disk::Disk;
+use mintmark_proto::mintmark::backup::v1::DataKey;
+use mintmark_proto::mintmark::state::v1::Server;
+use mintmark_runtime::disk::MODE_DIRECTORY;
 use mintmark_runtime::host::Host;
-use mintmark_vault::VaultError;
+use mintmark_signer::{RestoredKeys, Vault};
+use mintmark_state::State;
 use thiserror::Error;
 
-use self::denials::LostDenial;
-use self::log_copy::KnownLeaf;
-use self::new_epoch::NewEpoch;
 use crate::app::error::StartError;
-use crate::app::identity_files::IdentityFiles;
-use crate::backup::content::{self, BackupContentError, VerifiedBackup};
 use crate::config::Config;
-use crate::state::State;
+use crate::identity_files::{ClusterMembership, IdentityFiles};
 
-/// Why a cluster cannot be restored from a copy.
+/// An error restoring a cluster.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The backup cannot be used.
     #[error("the backup cannot be used")]
     Backup(#[from] BackupContentError),
-    /// It is of another trust domain.
     #[error("the backup is of trust domain {found}, and the configuration names {expected}")]
-    TrustDomainMismatch {
-        /// Whose it is.
-        found: String,
-        /// Whose it should be.
-        expected: String,
-    },
-    /// There is a server already.
+    TrustDomainMismatch { found: String, expected: String },
     #[error("{} is the data directory of a server that has a cluster", .0.display())]
     DataDirHasCluster(PathBuf),
-    /// There is none.
     #[error("{} is not the data directory of a server that has a cluster", .0.display())]
     DataDirHasNoCluster(PathBuf),
-    /// The place cannot be used.
     #[error(transparent)]
     DataDirectory(#[from] StartError),
-    /// The data of the server that is left cannot be used.
     #[error("the server's data cannot be used")]
     OpenData(#[from] OpenError),
-    /// The new data cannot be written.
-    #[error("the new data cannot be written")]
-    Store(#[from] StoreError),
-    /// The keys cannot be opened.
-    #[error("the cluster's keys cannot be opened")]
-    Vault(#[from] VaultError),
-    /// A step was refused, or a key could not be made.
-    #[error("the new epoch cannot begin: {0}")]
-    BeginEpoch(String),
+    #[error(transparent)]
+    NewEpoch(#[from] NewEpochError),
 }
 
-/// The data of the server that is left of a cluster.
+impl From<StoreError> for RestoreError {
+    fn from(error: StoreError) -> Self {
+        Self::NewEpoch(error.into())
+    }
+}
+
+/// The data of a cluster's last remaining server.
 #[derive(Debug)]
 pub struct SurvivingServer {
     pub node_id: u64,
-    /// The state after everything in its log.
+    /// The state after its whole Raft log.
     pub state: State,
     pub pin: TrustDomainKeyPin,
 }
 
-/// Looks at the data of a server that does not run, and changes nothing that counts.
+/// Reads the data of a stopped server, without changing its state or membership.
 ///
 /// # Errors
-/// When there is none, or its data cannot be used.
+/// If the directory has no cluster, or its data is unusable.
 pub async fn inspect_survivor(
     host: &Host,
     config: &Config,
 ) -> Result<SurvivingServer, RestoreError> {
-    let place = own_place(host, config)?;
-    let salvaged = salvage::read_survivor(host, &place).await?;
+    let (_, survivor) = read_survivor(host, config).await?;
     Ok(SurvivingServer {
-        node_id: salvaged.node_id,
-        pin: new_epoch::trust_domain_pin_of(&salvaged.state)?,
-        state: salvaged.state,
+        node_id: survivor.node_id,
+        pin: trust_domain_pin_of(&survivor.state)?,
+        state: survivor.state,
     })
 }
 
-fn own_place(host: &Host, config: &Config) -> Result<IdentityFiles, RestoreError> {
-    let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
-    if place.membership().is_none() {
+/// Reads this server's state and its entire Raft log, including uncommitted entries. Writes that were acknowledged but
+/// never reached this server are lost.
+async fn read_survivor(
+    host: &Host,
+    config: &Config,
+) -> Result<(IdentityFiles, SalvagedMember), RestoreError> {
+    let files = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
+    let Some(member) = files.membership() else {
         return Err(RestoreError::DataDirHasNoCluster(config.data_dir.clone()));
-    }
-    place.check_keys()?;
-    Ok(place)
-}
-
-/// The result of a restore.
-#[derive(Debug, Clone)]
-pub struct RestoreReport {
-    pub epoch: u64,
-    /// Id of this server.
-    pub node_id: u64,
-    /// Nothing before this time is missing.
-    pub known_until: Timestamp,
-    pub entries: usize,
-    pub agents: usize,
-    /// Denials that were repeated.
-    pub replayed_denial_count: usize,
-    /// Denials that a person has to repeat.
-    pub manual_denials: Vec<LostDenial>,
-    /// Pin of the trust-domain key, which stays.
-    pub pin: TrustDomainKeyPin,
-}
-
-/// A backup that can be used.
-#[derive(Debug)]
-pub struct ExaminedBackup {
-    /// Contents of the backup.
-    pub verified: VerifiedBackup,
-    /// The last leaves of its audit log, by their index: a copy of the log that has others is of another cluster.
-    pub last_leaves: BTreeMap<u64, KnownLeaf>,
-}
-
-/// Leaves that are compared with a copy of the log.
-const COMPARED_LEAVES: usize = 1_000;
-
-/// Reads a backup to its end without using it.
-///
-/// # Errors
-/// What is wrong with it.
-pub async fn examine_backup(
-    input: &mut impl Read,
-    expected_pin: Option<&TrustDomainKeyPin>,
-) -> Result<ExaminedBackup, BackupContentError> {
-    let mut last = VecDeque::new();
-    let take = async |_, leaves: Vec<Vec<u8>>| {
-        last.extend(leaves);
-        last.drain(..last.len().saturating_sub(COMPARED_LEAVES));
-        Ok::<_, BackupContentError>(())
     };
-    let verified = content::read_backup(input, expected_pin, take).await?;
-    let last = last.iter().filter_map(|leaf| KnownLeaf::decode(leaf));
-    Ok(ExaminedBackup {
-        verified,
-        last_leaves: last.collect(),
-    })
+    files.check_keys()?;
+    let cluster_id = member.cluster_id().ok_or_else(|| StartError::File {
+        path: files.data_dir().join("server.json"),
+        problem: "cluster_id cannot be used".to_owned(),
+    })?;
+    let raft = RaftConfig::new(
+        member.node_id,
+        ClusterId(cluster_id),
+        String::new(),
+        files.raft_folder(),
+    );
+    let survivor = salvage_member(host, &raft).await?;
+    Ok((files, survivor))
 }
 
-/// Makes this machine the first server of the cluster that a backup holds. `open_backup` gives the decrypted content,
-/// again each time; `lost_denials` is what was denied after it was made.
+/// Makes this machine the first server of the cluster in a backup. `open_backup` returns the decrypted content from the
+/// start, and `lost_denials` lists the access that was removed after the backup.
 ///
 /// # Errors
-/// Why not; then no server starts from what was written.
+/// If a step fails. No server starts from the data written so far.
 pub async fn restore_from_backup<R: Read>(
     host: &Host,
     config: &Config,
@@ -172,70 +117,51 @@ pub async fn restore_from_backup<R: Read>(
     lost_denials: &[LostDenial],
     taken_epoch: u64,
 ) -> Result<RestoreReport, RestoreError> {
-    let RestorableBackup(verified) = backup;
-    let place = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
-    if place.membership().is_some() {
+    let RestorableBackup(VerifiedBackup { head, state, pin }) = backup;
+    let files = IdentityFiles::open(Arc::clone(&host.disk), config, &*host.entropy)?;
+    if files.membership().is_some() {
         return Err(RestoreError::DataDirHasCluster(config.data_dir.clone()));
     }
-    let head = &verified.head;
-    let reborn = NewEpoch::begin(host, config, &place, verified.state, lost_denials)?
-        .later_than(taken_epoch)
-        .with_backup_data_keys(
-            head.data_keys
-                .iter()
-                .map(|key| (key.version, key.key.as_slice())),
-        )?;
-    let paths = fresh(host, &place, reborn.node_id())?;
-    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
-    // A new epoch starts in the newest format.
-    leaves.enable_compact_layout();
-    // The second reading of the same file; the first one has verified all of it.
+    let keys = DataKeys::InBackup(&head.data_keys);
+    let epoch = begin_epoch(host, config, &files, state, keys, lost_denials, taken_epoch)?;
+    let (paths, leaves) = create_stores(host, &files, &epoch)?;
+    // This is the second pass over the file. The first one has verified all of it.
     let mut input = open_backup()?;
-    let take = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
-    content::read_backup(&mut input, Some(&verified.pin), take).await?;
-    reborn
-        .write_to_disk(host, place, &paths, &leaves, verified.pin)
-        .await
+    let append = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
+    content::read_backup(&mut input, Some(&pin), append).await?;
+    finish(host, files, epoch, &paths, &leaves).await
 }
 
-/// Makes a server that is left the only one of its cluster. `lost_denials` is what was denied after its last command.
+/// Makes a surviving server the only one of its cluster. `lost_denials` lists the access that was removed after its
+/// last command.
 ///
 /// # Errors
-/// Why not. The server is then unchanged.
+/// If a step fails. The server is then unchanged.
 pub async fn restore_from_survivor(
     host: &Host,
     config: &Config,
     lost_denials: &[LostDenial],
 ) -> Result<RestoreReport, RestoreError> {
-    let place = own_place(host, config)?;
-    let salvaged = salvage::read_survivor(host, &place).await?;
-    let pin = new_epoch::trust_domain_pin_of(&salvaged.state)?;
-    let old = salvaged.node_id;
-    let wrapped: Vec<_> = salvaged.state.wrapped_data_keys(old).cloned().collect();
-    let reborn = NewEpoch::begin(host, config, &place, salvaged.state, lost_denials)?;
-    let reborn = reborn.with_vault_data_keys(&wrapped)?;
-    let paths = fresh(host, &place, reborn.node_id())?;
-    let leaves = LeafStore::open(Arc::clone(&host.disk), &paths.leaves_file())?;
-    leaves.enable_compact_layout();
-    salvage::copy_leaves(&salvaged.leaves, &leaves).await?;
-    reborn
-        .write_to_disk(host, place, &paths, &leaves, pin)
-        .await
+    let (files, survivor) = read_survivor(host, config).await?;
+    let keys = DataKeys::WrappedFor(survivor.node_id);
+    let epoch = begin_epoch(host, config, &files, survivor.state, keys, lost_denials, 0)?;
+    let (paths, leaves) = create_stores(host, &files, &epoch)?;
+    salvage::copy_leaves(&survivor.leaves, &leaves).await?;
+    finish(host, files, epoch, &paths, &leaves).await
 }
 
-/// A backup of the trust domain that the configuration names. Only [`check_trust_domain`] makes one.
+/// A backup of the configured trust domain. Only [`check_trust_domain`] creates one.
 #[derive(Debug)]
 pub struct RestorableBackup(VerifiedBackup);
 
 impl RestorableBackup {
-    /// Contents of the backup.
     #[must_use]
     pub const fn contents(&self) -> &VerifiedBackup {
         &self.0
     }
 }
 
-/// Refuses a backup of another trust domain than the one in the configuration.
+/// Checks that a backup is of the configured trust domain.
 ///
 /// # Errors
 /// [`RestoreError::TrustDomainMismatch`], which names both.
@@ -252,20 +178,81 @@ pub fn check_trust_domain(
     })
 }
 
-/// The folder of the new server's log. What an interrupted attempt left there goes.
-fn fresh(
+/// The source of the cluster's data keys.
+enum DataKeys<'a> {
+    InBackup(&'a [DataKey]),
+    /// In the state, wrapped for the vault of the server with this node ID.
+    WrappedFor(u64),
+}
+
+/// Starts the new epoch in memory, and generates this server's keys if it has none.
+fn begin_epoch(
     host: &Host,
-    identity_files: &IdentityFiles,
-    node_id: u64,
-) -> Result<StorePaths, RestoreError> {
-    let paths = StorePaths::new(identity_files.raft_folder_of(node_id));
-    let disk: &dyn Disk = &*host.disk;
-    let folder = paths.folder().to_owned();
+    config: &Config,
+    files: &IdentityFiles,
+    state: State,
+    data_keys: DataKeys<'_>,
+    lost_denials: &[LostDenial],
+    taken_epoch: u64,
+) -> Result<NewEpoch, RestoreError> {
+    let (vault_file, kek) = (files.vault_file(), config.kek.clone());
+    let vault = Vault::open_or_create(&*host.disk, &vault_file, kek, &*host.entropy)
+        .map_err(StartError::from)?;
+    let peer_key = files.peer_key()?;
+    let listen = &config.listen;
+    let record = Server {
+        name: config.name.clone(),
+        incarnation: files.incarnation().to_vec(),
+        peer_address: listen
+            .advertise_peer
+            .as_ref()
+            .unwrap_or(&listen.peer)
+            .to_string(),
+        api_address: listen
+            .advertise_api
+            .as_ref()
+            .unwrap_or(&listen.api)
+            .to_string(),
+        peer_spki_sha256: peer_key.verified_csr().spki_sha256().to_vec(),
+        vault_public_key: vault.public_key().as_bytes().to_vec(),
+        issuing: true,
+        ..Server::default()
+    };
+    let keys = match data_keys {
+        DataKeys::InBackup(keys) => RestoredKeys::from_backup(vault, keys),
+        DataKeys::WrappedFor(node_id) => {
+            let wrapped: Vec<_> = state.wrapped_data_keys(node_id).cloned().collect();
+            RestoredKeys::from_survivor(vault, &state.cluster_id().unwrap_or_default(), &wrapped)
+        }
+    };
+    let first = FirstServer {
+        record,
+        peer_key: peer_key.verified_csr(),
+        keys: keys.map_err(NewEpochError::from)?,
+        is_survivor: files.membership().is_some(),
+    };
+    Ok(NewEpoch::begin(
+        host,
+        state,
+        lost_denials,
+        first,
+        taken_epoch,
+    )?)
+}
+
+/// Creates the new server's Raft directory and leaf store, removing the files of an interrupted attempt.
+fn create_stores(
+    host: &Host,
+    files: &IdentityFiles,
+    epoch: &NewEpoch,
+) -> Result<(StorePaths, LeafStore), RestoreError> {
+    let paths = StorePaths::new(files.raft_folder_of(epoch.server().node_id));
+    let (disk, directory) = (&host.disk, paths.folder());
     let failed = |source| StartError::Directory {
-        path: folder.clone(),
+        path: directory.to_owned(),
         source,
     };
-    disk.create_dir_all(paths.folder(), mintmark_runtime::disk::MODE_DIRECTORY)
+    disk.create_dir_all(directory, MODE_DIRECTORY)
         .map_err(failed)?;
     for file in [
         paths.owner_file(),
@@ -277,5 +264,30 @@ fn fresh(
             disk.remove_file(&file).map_err(failed)?;
         }
     }
-    Ok(paths)
+    let leaves = LeafStore::open(Arc::clone(disk), &paths.leaves_file())?;
+    // A new epoch starts in the newest format.
+    leaves.enable_compact_layout();
+    Ok((paths, leaves))
+}
+
+/// Writes the new epoch, and finally this server's membership.
+async fn finish(
+    host: &Host,
+    mut files: IdentityFiles,
+    epoch: NewEpoch,
+    paths: &StorePaths,
+    leaves: &LeafStore,
+) -> Result<RestoreReport, RestoreError> {
+    let (state, server) = (epoch.state(), epoch.server());
+    let key = state.trust_domain_key().map(|key| key.certificate.clone());
+    let membership = ClusterMembership::new(
+        server.node_id,
+        state.cluster_id().unwrap_or_default(),
+        &key.unwrap_or_default(),
+        &server.peer_certificate,
+        false,
+    );
+    let report = epoch.write_to_disk(host, paths, leaves).await?;
+    files.save_membership(membership)?;
+    Ok(report)
 }

@@ -9,9 +9,9 @@ use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
+use mintmark_state::State;
 
 use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
-use crate::state::State;
 
 /// Timeout of each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,19 +36,22 @@ pub async fn find_live_servers(
     let others = state
         .servers()
         .filter(|server| Some(server.node_id) != except_node_id);
-    let asked = others.map(async |server| {
-        let door = JoinTarget {
+    let probes = others.map(async |server| {
+        let target = JoinTarget {
             address: Address::parse(&server.api_address).ok()?,
             pin,
             trust_domain: trust_domain.clone(),
         };
-        let answer =
-            tokio::time::timeout(PROBE_TIMEOUT, fetch_epoch_and_bundle_sequence(host, &door)).await;
-        let living = LiveServer {
+        let answer = tokio::time::timeout(
+            PROBE_TIMEOUT,
+            fetch_epoch_and_bundle_sequence(host, &target),
+        )
+        .await;
+        let live = LiveServer {
             name: server.name.clone(),
             address: server.api_address.clone(),
         };
-        (answer.ok()?.ok()? >= known).then_some(living)
+        (answer.ok()?.ok()? >= known).then_some(live)
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }

@@ -11,8 +11,8 @@ use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, ChangePolicy, Chang
 use mintmark_proto::mintmark::state::v1::Settings;
 
 use super::{DenialReplayStep, LostDenial, Remedy};
-use crate::state::changes::values_after;
-use crate::state::{APPROVALS_MAX, State};
+use mintmark_state::changes::values_after;
+use mintmark_state::{APPROVALS_MAX, State};
 
 /// Stands in for a policy whose text is lost.
 pub(crate) const LOCKDOWN_POLICY: &str = r#"package mintmark

@@ -17,8 +17,8 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{DenialReplayStep, LostDenial, Remedy};
-use crate::state::State;
-use crate::state::changes::entry_after;
+use mintmark_state::State;
+use mintmark_state::changes::entry_after;
 
 pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let id = EntryId::parse(&denial.subject).ok();

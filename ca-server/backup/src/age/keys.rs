@@ -10,7 +10,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 use super::{AgeError, FILE_KEY_BYTES, KEY_BYTES, derive};
-use crate::backup::age::header::{Stanza, X25519_TYPE, open_file_key, seal_file_key};
+use crate::age::header::{Stanza, X25519_TYPE, open_file_key, seal_file_key};
 
 const RECIPIENT: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY: Hrp = Hrp::parse_unchecked("age-secret-key-");

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Provider, Settings};
 
 use super::*;
 use crate::restore::denials::rules::LOCKDOWN_POLICY;
-use crate::state::APPROVALS_MAX;
+use mintmark_state::APPROVALS_MAX;
 
 const FORMATS: [u32; 3] = [4, 5, FORMAT_GUARDS];
 const AGENT: &str = "/spire/agent/test/a";

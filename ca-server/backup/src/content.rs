@@ -1,4 +1,4 @@
-//! The framed plaintext format of a backup. `create` supplies the contents and `age` encrypts them.
+//! Reads the framed plaintext of a backup, which `mintmark_signer::backup` writes.
 //!
 //! Reading verifies the trust-domain key's signature over the contents, and checks the leaves against the state's audit
 //! root. The length of a frame is checked before the frame is read.
@@ -10,21 +10,18 @@ use mintmark_identity::statement::{
     StatementError, StatementSignatures, TrustDomainKeyPin, trust_domain_key_pin, verify_backup,
 };
 use mintmark_identity::svid::x509::CaCertificate;
-use mintmark_proto::mintmark::backup::v1::{Frame, Head, Leaves, Seal, frame::Part};
+use mintmark_proto::mintmark::backup::v1::{Frame, Head, Seal, frame::Part};
+use mintmark_signer::backup::MAGIC;
+use mintmark_state::{SnapshotError, State};
 use mintmark_tlog::Frontier;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use super::age::AgeError;
-use crate::state::{SnapshotError, State};
+use crate::age::AgeError;
 
-/// The first line of a backup.
-const MAGIC: &[u8] = b"mintmark-backup-v1\n";
 /// Maximum frame size. Mintmark writes frames of at most a quarter of this.
 const FRAME_MAX: u32 = 4 * 1024 * 1024;
-/// Bytes of state per frame.
-const STATE_PIECE: usize = 256 * 1024;
 
 /// An error reading a backup.
 #[derive(Debug, Error)]
@@ -53,59 +50,6 @@ pub enum BackupContentError {
     /// The state cannot be decoded.
     #[error("the state in the backup cannot be used")]
     State(#[from] SnapshotError),
-}
-
-/// Encodes frames and keeps their running hash.
-pub struct BackupWriter {
-    hash: Sha256,
-}
-
-impl BackupWriter {
-    /// Starts a backup and returns its first bytes.
-    #[must_use]
-    pub fn new(head: Head) -> (Self, Vec<u8>) {
-        let mut writer = Self {
-            hash: Sha256::new_with_prefix(MAGIC),
-        };
-        let mut bytes = MAGIC.to_vec();
-        bytes.extend(writer.frame(Part::Head(head)));
-        (writer, bytes)
-    }
-
-    fn frame(&mut self, part: Part) -> Vec<u8> {
-        let frame = Frame { part: Some(part) }.encode_to_vec();
-        // Callers limit the size of a frame's contents.
-        let length = u32::try_from(frame.len()).unwrap_or(u32::MAX);
-        let bytes = [length.to_be_bytes().as_slice(), &frame].concat();
-        self.hash.update(&bytes);
-        bytes
-    }
-
-    /// Splits the encoded state into frames.
-    pub fn state_frames<'a>(&'a mut self, state: &'a [u8]) -> impl Iterator<Item = Vec<u8>> + 'a {
-        let pieces = state.chunks(STATE_PIECE);
-        pieces.map(move |piece| self.frame(Part::State(piece.to_vec())))
-    }
-
-    /// Encodes a frame of audit log leaves.
-    pub fn leaf_frame(&mut self, first_index: u64, leaves: Vec<Vec<u8>>) -> Vec<u8> {
-        self.frame(Part::Leaves(Leaves {
-            first_index,
-            leaves,
-        }))
-    }
-
-    /// Returns the last frame. `sign` signs the SHA-256 hash of everything before it.
-    ///
-    /// # Errors
-    /// Any error from `sign`.
-    pub fn finish<E>(
-        mut self,
-        sign: impl FnOnce(&[u8; 32]) -> Result<Seal, E>,
-    ) -> Result<Vec<u8>, E> {
-        let seal = sign(&self.hash.clone().finalize().into())?;
-        Ok(self.frame(Part::Seal(seal)))
-    }
 }
 
 /// The contents of a complete, verified backup.

@@ -11,9 +11,7 @@ use futures_util::StreamExt as _;
 use mintmark_audit::search::SearchIndex;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::SearchRequest;
-
-use crate::server_context::ServerContext;
-use crate::state::State;
+use mintmark_state::State;
 
 const PREFIX: &str = "mintmark-";
 const SUFFIX: &str = ".age";
@@ -120,9 +118,9 @@ const TIME_TOLERANCE: Duration = Duration::from_secs(30);
 
 impl LegacyBackups {
     #[must_use]
-    pub fn new(context: &ServerContext) -> Self {
+    pub fn new(log: SearchIndex) -> Self {
         Self {
-            log: context.audit.search().clone(),
+            log,
             known: BTreeMap::new(),
         }
     }
@@ -135,13 +133,13 @@ impl LegacyBackups {
         if let Some(is_own) = self.known.get(name) {
             return *is_own;
         }
-        let asked = SearchRequest {
+        let query = SearchRequest {
             actions: vec!["backup.create".to_owned()],
             since_ms: made_at.saturating_sub(TIME_TOLERANCE).unix_millis(),
             until_ms: made_at.saturating_add(TIME_TOLERANCE).unix_millis(),
             ..SearchRequest::default()
         };
-        let mut found = pin!(self.log.find(asked.into(), false));
+        let mut found = pin!(self.log.find(query.into(), false));
         match found.next().await {
             // Do not cache this result: the index may still be building.
             Some(Err(_)) => false,

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
-use mintmark_audit::document::ChangeDocument;
-use mintmark_audit::sink::view::HIDDEN_ID_PREFIX;
 use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
+use mintmark_events::document::ChangeDocument;
+use mintmark_events::document::HIDDEN_ID_PREFIX;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, FederationChange, GrantChange, Leaf};
 use prost::Message as _;
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use super::denials::{DenialKind, LostDenial, Remedy, id_in};
-use crate::state::changes::{ChangeAssembler, is_continuation};
+use mintmark_state::changes::{ChangeAssembler, is_continuation};
 
 /// An error reading a copy of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

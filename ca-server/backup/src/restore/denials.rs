@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::operator::OperatorId;
+use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::operator::OperatorId;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::SecretName;
 use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, FederationChange, GrantChange};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 pub use mintmark_proto::mintmark::cluster::v1::Remedy;
@@ -33,7 +33,7 @@ use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use self::federations::ended_federation;
-use crate::state::{
+use mintmark_state::{
     ENTRY_BATCH_MAX, FORMAT_GUARDS, LOCKOUT_DURATION, State, Withdrawal, operator_name_vault_record,
 };
 

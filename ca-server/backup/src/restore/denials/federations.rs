@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::{PutFederation, RemoveFederation};
 use sha2::{Digest as _, Sha256};
 
 use super::{DenialReplayStep, LostDenial, Remedy};
-use crate::state::{FederatedTrustDomain, State, with_authorities_among};
+use mintmark_state::{FederatedTrustDomain, State, with_authorities_among};
 
 /// Removes a federation even if the state does not know it, so that a configuration file cannot recreate it.
 pub(super) fn ended_federation(subject: &str) -> Body {

@@ -9,9 +9,9 @@ use mintmark_proto::mintmark::raft::v1::{
     Actor, BeginEpoch, Command, CommandResult, RaiseFormat, Refusal, actor,
 };
 
-use super::RestoreError;
 use super::denials::{DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome};
-use crate::state::{COMMAND_VERSION, FORMAT_NEWEST, State};
+use super::error::NewEpochError;
+use mintmark_state::{COMMAND_VERSION, FORMAT_NEWEST, State};
 
 /// A state on which lost denials were replayed.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Replay {
         state: State,
         denials: &[LostDenial],
         now: Timestamp,
-    ) -> Result<Self, RestoreError> {
+    ) -> Result<Self, NewEpochError> {
         let mut replay = Self::new(state, now);
         if replay.state.format_version() < FORMAT_NEWEST {
             let format = FORMAT_NEWEST;
@@ -71,7 +71,7 @@ impl Replay {
     ///
     /// # Errors
     /// If the command is refused.
-    pub fn begin_epoch(&mut self, epoch: BeginEpoch) -> Result<(), RestoreError> {
+    pub fn begin_epoch(&mut self, epoch: BeginEpoch) -> Result<(), NewEpochError> {
         self.demand(Body::BeginEpoch(self.pending.add_to(epoch)))
     }
 
@@ -122,11 +122,11 @@ impl Replay {
         applied.result
     }
 
-    fn demand(&mut self, body: Body) -> Result<(), RestoreError> {
+    fn demand(&mut self, body: Body) -> Result<(), NewEpochError> {
         let result = self.apply(body);
         match result.refusal() {
             Refusal::Unspecified => Ok(()),
-            _ => Err(RestoreError::BeginEpoch(result.detail)),
+            _ => Err(NewEpochError::Refused(result.detail)),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mintmark_audit::document::LeafDocument;
+use mintmark_events::document::LeafDocument;
 use mintmark_proto::mintmark::exchange::v1::TokenPlatform;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
@@ -15,8 +15,8 @@ use mintmark_proto::mintmark::state::v1::{ApiKey, BundleEndpoint, KeyedSecret, R
 use super::*;
 use crate::restore::log_copy;
 use crate::restore::replay::Replay;
-use crate::state::testing::*;
-use crate::state::{AfterRestore, after_restore, every_command};
+use mintmark_state::testing::*;
+use mintmark_state::{AfterRestore, after_restore, every_command};
 
 mod changed_objects;
 
