@@ -1,6 +1,10 @@
-//! TODO
+//! Writes SVIDs to files for services that do not support the Workload API.
+//!
+//! Related files are replaced atomically, and the service is notified afterwards. Failed updates are retried while the
+//! previous files remain in use. The flags are in `command::export` and `command::x509`.
 
-#![allow(
-    missing_docs,
-    reason = "only this repository uses the crate: comments say what a name cannot"
-)]
+pub mod file_layout;
+pub mod file_set;
+pub mod pkcs12;
+pub mod reload;
+pub mod svid_file_updater;
