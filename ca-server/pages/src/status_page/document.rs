@@ -2,17 +2,17 @@
 //!
 //! One function writes all tables, and all text goes through [`HtmlWriter::text`].
 
+use mintmark_html::relative_time::{format_duration, format_relative_time};
+use mintmark_html::text::HtmlWriter;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::rotation::{activation_allowed_at, successor_preparation_time};
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::cluster::v1::Member;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
+use mintmark_state::{DECISION_DENIED, authority_kind_name, authority_validity};
 
 use super::facts::{ExpiringEntry, PageData};
-use super::html::HtmlWriter;
 use super::recent::AgentRow;
-use super::relative_time::{format_duration, format_relative_time};
-use crate::state::{DECISION_DENIED, authority_kind_name, authority_validity};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CellStyle {

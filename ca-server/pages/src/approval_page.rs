@@ -15,42 +15,51 @@ use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::StatusCode;
-use mintmark_identity::approval::RequestId;
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::webauthn::{
+use mintmark_consensus::Consensus;
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::webauthn::{
     ApprovalPageOrigin, der_to_fixed_width_signature, registration_challenge,
 };
+use mintmark_html::text::HtmlWriter;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Assertion};
 use mintmark_proto::mintmark::raft::v1::ApproveAction;
-use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_runtime::http::ConnectionInfo;
 use mintmark_runtime::network::ConnectionPeer;
+use mintmark_state::{State, describe_request};
 use serde::Deserialize;
 use tonic::{Code, Status};
 
-use crate::policy::Caller;
-use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::State;
-use crate::state::describe_request;
-use crate::status_page::html::HtmlWriter;
-use crate::status_page::{content_security_policy, to_page_response};
+use crate::page::{content_security_policy, to_page_response};
 
 const STYLE: &str = include_str!("approval_page/style.css");
 const SCRIPT: &str = include_str!("approval_page/sign.js");
 /// Maximum size of a submitted assertion.
 const BODY_MAX: usize = 16 * 1024;
 
+/// The server's request checks, through which the pages submit approvals. `source` is the caller's address.
+#[tonic::async_trait]
+pub trait ApprovalGate: Send + Sync + 'static {
+    /// Rate-limits an unauthenticated request, and rejects it if this server's state is stale.
+    fn admit(&self, source: &str) -> Result<(), Status>;
+
+    /// Commits an approval, whose assertion `apply()` verifies.
+    async fn approve(&self, source: &str, approval: ApproveAction) -> Result<(), Status>;
+}
+
 struct ApprovalPages {
-    context: ServerContext,
+    consensus: Consensus,
+    gate: Box<dyn ApprovalGate>,
     policy: String,
 }
 
-pub fn approval_router(context: ServerContext) -> Router {
+pub fn approval_router(consensus: Consensus, gate: impl ApprovalGate) -> Router {
     let pages = ApprovalPages {
-        context,
+        consensus,
+        gate: Box::new(gate),
         policy: content_security_policy(STYLE, SCRIPT),
     };
     Router::new()
@@ -89,47 +98,47 @@ struct RegistrationQuery {
 }
 
 /// A failure to show a page or accept a signature.
-struct PageError(ApiError);
+struct PageError(StatusCode, String);
 
-impl From<ApiError> for PageError {
-    fn from(error: ApiError) -> Self {
-        Self(error)
-    }
-}
-
-impl IntoResponse for PageError {
-    fn into_response(self) -> Response {
-        let status = Status::from(self.0);
+impl From<Status> for PageError {
+    fn from(status: Status) -> Self {
         let code = match status.code() {
             Code::Unavailable | Code::ResourceExhausted => StatusCode::SERVICE_UNAVAILABLE,
             Code::NotFound => StatusCode::NOT_FOUND,
             _ => StatusCode::FORBIDDEN,
         };
-        (code, status.message().to_owned()).into_response()
+        Self(code, status.message().to_owned())
     }
 }
 
-fn missing(item_name: &str) -> ApiError {
-    ApiError::NotFound {
-        item_name: item_name.to_owned(),
+impl IntoResponse for PageError {
+    fn into_response(self) -> Response {
+        (self.0, self.1).into_response()
     }
+}
+
+fn not_found(item: &str) -> PageError {
+    let message = format!("{}: {item} does not exist", code::NOT_FOUND);
+    PageError(StatusCode::NOT_FOUND, message)
+}
+
+fn invalid(field: &str, problem: impl std::fmt::Display) -> PageError {
+    let message = format!("{}: {field} {problem}", code::INVALID_ARGUMENT);
+    PageError(StatusCode::FORBIDDEN, message)
 }
 
 impl ApprovalPages {
-    /// Rate-limits an unauthenticated request, and returns its caller and the page's origin.
-    fn admit(&self, info: &ConnectionInfo) -> Result<(Caller, ApprovalPageOrigin), ApiError> {
+    /// Admits an unauthenticated request, and returns its source address and the page's origin.
+    fn admit(&self, info: &ConnectionInfo) -> Result<(String, ApprovalPageOrigin), PageError> {
         let source = match &info.peer {
             ConnectionPeer::Tcp(address) => address.ip().to_string(),
             ConnectionPeer::Unix(_) => "local".to_owned(),
         };
-        let caller = Caller::anonymous(source);
-        self.context.guard.rate_limit_report(&caller)?;
-        self.context.guard.check_fresh()?;
-        let page = self.context.consensus.read(State::approval_page);
-        let page = page.ok_or_else(|| {
-            missing("the page for authenticators, which an admin names with `mintmark governance approvals --page URL`,")
-        });
-        Ok((caller, page?))
+        self.gate.admit(&source)?;
+        let page = self.consensus.read(State::approval_page).ok_or_else(|| {
+            not_found("the page for authenticators, which an admin names with `mintmark governance approvals --page URL`,")
+        })?;
+        Ok((source, page))
     }
 
     fn respond(&self, html: HtmlWriter) -> Response {
@@ -167,7 +176,7 @@ async fn show_request(
     Path(id): Path<String>,
 ) -> Result<Response, PageError> {
     let (_, page) = pages.admit(&info)?;
-    let found = pages.context.consensus.read(|state| {
+    let found = pages.consensus.read(|state| {
         let request = state.action_request(&id.parse::<RequestId>().ok()?)?;
         Some((request.clone(), state.action_sha256(request)))
     });
@@ -175,9 +184,10 @@ async fn show_request(
         request.state() == RequestState::Open || request.confirm_by_ms != 0
     };
     let found = found.filter(waits);
-    let (request, action) = found.ok_or_else(|| missing("a request that waits for an approval"))?;
+    let (request, action) =
+        found.ok_or_else(|| not_found("a request that waits for an approval"))?;
     let words = describe_request(&request.action, &request.changes);
-    let words = words.ok_or_else(|| missing("a description of the request in this release"))?;
+    let words = words.ok_or_else(|| not_found("a description of the request in this release"))?;
     let mut html = begin("Approve", &page, &action);
     html.markup("\"><h1>");
     html.markup(match request.confirm_by_ms {
@@ -213,45 +223,30 @@ async fn approve(
     Path(id): Path<String>,
     Json(form): Json<SignedForm>,
 ) -> Result<String, PageError> {
-    let (caller, _) = pages.admit(&info)?;
-    Ok(pages.approve(&caller, id, &form).await?)
-}
-
-impl ApprovalPages {
-    async fn approve(
-        &self,
-        caller: &Caller,
-        id: String,
-        form: &SignedForm,
-    ) -> Result<String, ApiError> {
-        let request = id.parse::<RequestId>();
-        let request = request.map_err(|error| ApiError::invalid("request", error))?;
-        let assertion = form.to_assertion();
-        let assertion =
-            assertion.ok_or_else(|| ApiError::invalid("signature", "cannot be read"))?;
-        let body = Body::ApproveAction(ApproveAction {
-            id,
-            assertion: Some(assertion),
-            ..ApproveAction::default()
-        });
-        let guard = &self.context.guard;
-        let subject = |_: &State| format!("request/{request}");
-        guard.propose_for_anonymous(caller, body, subject).await?;
-        self.context.rotation.run_now();
-        let known = |state: &State| state.action_request(&request).cloned();
-        let known = self.context.consensus.read(known).unwrap_or_default();
-        Ok(match known.state() {
-            RequestState::Open => format!(
-                "You have approved it. {} of {} approvals are there.",
-                known.approvals.len(),
-                known.approvals_needed
-            ),
-            RequestState::Failed | RequestState::Void => {
-                "You have approved it, but the cluster could not do it any more.".to_owned()
-            }
-            _ => "You have approved it. You can close this page.".to_owned(),
-        })
-    }
+    let (source, _) = pages.admit(&info)?;
+    let request: RequestId = id.parse().map_err(|error| invalid("request", error))?;
+    let assertion = form
+        .to_assertion()
+        .ok_or_else(|| invalid("signature", "cannot be read"))?;
+    let approval = ApproveAction {
+        id: request.to_string(),
+        assertion: Some(assertion),
+        ..ApproveAction::default()
+    };
+    pages.gate.approve(&source, approval).await?;
+    let known = |state: &State| state.action_request(&request).cloned();
+    let known = pages.consensus.read(known).unwrap_or_default();
+    Ok(match known.state() {
+        RequestState::Open => format!(
+            "You have approved it. {} of {} approvals are there.",
+            known.approvals.len(),
+            known.approvals_needed
+        ),
+        RequestState::Failed | RequestState::Void => {
+            "You have approved it, but the cluster could not do it any more.".to_owned()
+        }
+        _ => "You have approved it. You can close this page.".to_owned(),
+    })
 }
 
 async fn show_registration(
@@ -262,7 +257,7 @@ async fn show_registration(
     let (_, page) = pages.admit(&info)?;
     let operator = asked.operator.as_str();
     let id = SpiffeId::parse(operator).ok().and_then(|id| id.operator());
-    let id = id.ok_or_else(|| missing("such an operator"))?;
+    let id = id.ok_or_else(|| not_found("such an operator"))?;
     let mut html = begin(
         "Add an authenticator",
         &page,

@@ -6,30 +6,49 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::str::FromStr;
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use mintmark_runtime::network::ConnectionPeer;
+use thiserror::Error;
 
-use crate::config::ListenConfig;
-use crate::config::audience::StatusPageAudience;
+/// Who may view the status page.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StatusPageAudience {
+    /// The status page is disabled.
+    Off,
+    /// Callers on this machine.
+    #[default]
+    Loopback,
+    /// Any caller that can reach the listener.
+    Everyone,
+}
+
+/// An invalid value for `listen.status_page`.
+#[derive(Debug, Error)]
+#[error("is {0:?}, but is one of off, loopback, everyone")]
+pub struct UnknownStatusPageAudience(String);
+
+impl FromStr for StatusPageAudience {
+    type Err = UnknownStatusPageAudience;
+
+    fn from_str(text: &str) -> Result<Self, UnknownStatusPageAudience> {
+        match text {
+            "off" => Ok(Self::Off),
+            "loopback" => Ok(Self::Loopback),
+            "everyone" => Ok(Self::Everyone),
+            _ => Err(UnknownStatusPageAudience(text.to_owned())),
+        }
+    }
+}
 
 /// The allowed audience and host names.
 #[derive(Debug, Clone)]
 pub struct PageAccess {
-    audience: StatusPageAudience,
-    names: Vec<String>,
-}
-
-impl From<&ListenConfig> for PageAccess {
-    fn from(listen: &ListenConfig) -> Self {
-        let named = [&listen.http, &listen.advertise_api, &listen.advertise_peer];
-        let named = named.into_iter().flatten();
-        Self {
-            audience: listen.status_page,
-            names: named.map(|address| address.host().to_owned()).collect(),
-        }
-    }
+    pub audience: StatusPageAudience,
+    /// The server's configured host names. IP addresses and `localhost` are always accepted.
+    pub host_names: Vec<String>,
 }
 
 /// The reason why access to the page is denied.
@@ -43,8 +62,7 @@ pub enum PageAccessDenied {
 
 impl PageAccess {
     /// Returns true if the page is disabled.
-    #[must_use]
-    pub fn is_disabled(&self) -> bool {
+    pub(super) fn is_disabled(&self) -> bool {
         self.audience == StatusPageAudience::Off
     }
 
@@ -52,7 +70,7 @@ impl PageAccess {
     ///
     /// # Errors
     /// If either is not allowed.
-    pub fn check(
+    pub(super) fn check(
         &self,
         caller: &ConnectionPeer,
         headers: &HeaderMap,
@@ -77,7 +95,10 @@ impl PageAccess {
     fn is_own_name(&self, host: &str) -> bool {
         host.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
-            || self.names.iter().any(|own| own.eq_ignore_ascii_case(host))
+            || self
+                .host_names
+                .iter()
+                .any(|own| own.eq_ignore_ascii_case(host))
     }
 }
 
@@ -127,7 +148,7 @@ mod tests {
     ) -> Result<(), PageAccessDenied> {
         let access = PageAccess {
             audience,
-            names: vec!["ca.example.org".to_owned()],
+            host_names: vec!["ca.example.org".to_owned()],
         };
         let mut headers = HeaderMap::new();
         for host in hosts {

@@ -7,13 +7,10 @@ use std::sync::Arc;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::state::v1::Authority;
+use mintmark_state::rotation::is_private_key_needed;
 
-use super::recent::RecentActivity;
-use crate::api::cluster::ClusterService;
-use crate::server_context::ServerContext;
-use crate::state::rotation::is_private_key_needed;
-
-pub const TABLE_ROWS_MAX: usize = 10;
+use super::recent::{RecentActivity, TABLE_ROWS_MAX};
+use super::sources::StatusSources;
 
 /// An entry that has an expiry.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,17 +41,13 @@ pub struct PageData {
 }
 
 impl PageData {
-    pub fn collect(
-        context: &ServerContext,
-        unmet_readiness_checks: Vec<&'static str>,
-        recent: Arc<RecentActivity>,
-    ) -> Self {
-        let now = context.host.clock.now();
-        let status = ClusterService::from(context).status();
-        let listening = context.push_streams.open_stream_count();
-        context.consensus.read(|state| {
+    pub fn collect(sources: &StatusSources, recent: Arc<RecentActivity>) -> Self {
+        let now = sources.clock.now();
+        let unmet_readiness_checks = sources.readiness.pending_conditions();
+        let (status, connected) = (sources.live_status)();
+        sources.consensus.read(|state| {
             let authorities = state.all_authorities();
-            let ending = state.entries_by_expiry().take(TABLE_ROWS_MAX);
+            let expiring = state.entries_by_expiry().take(TABLE_ROWS_MAX);
             Self {
                 now,
                 status,
@@ -63,9 +56,9 @@ impl PageData {
                     .filter(|authority| is_private_key_needed(authority))
                     .cloned()
                     .collect(),
-                total_and_connected_agents: (state.agent_records().len(), listening),
+                total_and_connected_agents: (state.agent_records().len(), connected),
                 entry_count: state.entry_count(),
-                expiring_entries: ending
+                expiring_entries: expiring
                     .filter_map(|entry| {
                         Some(ExpiringEntry {
                             spiffe_id: entry.spiffe_id.to_string(),

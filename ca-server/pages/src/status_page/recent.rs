@@ -13,9 +13,9 @@ use prost::Message as _;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::facts::TABLE_ROWS_MAX;
-use crate::server_context::ServerContext;
+use super::sources::StatusSources;
 
+pub const TABLE_ROWS_MAX: usize = 10;
 /// How long the cached data is reused.
 const AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of agents scanned.
@@ -52,28 +52,28 @@ pub struct RecentActivityCache(Mutex<Option<(Instant, Arc<RecentActivity>)>>);
 
 impl RecentActivityCache {
     /// Returns the cached data, refreshing it if it is too old.
-    pub async fn get(&self, context: &ServerContext) -> Arc<RecentActivity> {
+    pub async fn get(&self, sources: &StatusSources) -> Arc<RecentActivity> {
         let mut last = self.0.lock().await;
         if let Some((at, found)) = &*last
             && at.elapsed() < AGE_MAX
         {
             return Arc::clone(found);
         }
-        let found = Arc::new(look(context).await);
+        let found = Arc::new(read_recent_activity(sources).await);
         *last = Some((Instant::now(), Arc::clone(&found)));
         found
     }
 }
 
-async fn look(context: &ServerContext) -> RecentActivity {
-    let agents = agents(context);
-    let Some(mut leaves) = last_leaves(context).await else {
+async fn read_recent_activity(sources: &StatusSources) -> RecentActivity {
+    let agents = agents(sources);
+    let Some(mut leaves) = last_leaves(sources).await else {
         return RecentActivity {
             agents,
             ..RecentActivity::default()
         };
     };
-    let issued = Some(issued_per_minute(&leaves, context.host.clock.now()));
+    let issued = Some(issued_per_minute(&leaves, sources.clock.now()));
     leaves.reverse();
     leaves.truncate(TABLE_ROWS_MAX);
     RecentActivity {
@@ -83,8 +83,8 @@ async fn look(context: &ServerContext) -> RecentActivity {
     }
 }
 
-fn agents(context: &ServerContext) -> Vec<AgentRow> {
-    let mut agents: Vec<AgentRow> = context.consensus.read(|state| {
+fn agents(sources: &StatusSources) -> Vec<AgentRow> {
+    let mut agents: Vec<AgentRow> = sources.consensus.read(|state| {
         let known = state.agent_records().take(AGENTS_MAX);
         let mut known: Vec<_> = known.collect();
         known.sort_unstable_by_key(|node| (node.svid_not_after_ms, &node.agent_id));
@@ -102,8 +102,8 @@ fn agents(context: &ServerContext) -> Vec<AgentRow> {
 }
 
 /// Returns the latest audit events, oldest first, or `None` if they cannot be read.
-async fn last_leaves(context: &ServerContext) -> Option<Vec<Leaf>> {
-    let log = context.audit.reader().leaves;
+async fn last_leaves(sources: &StatusSources) -> Option<Vec<Leaf>> {
+    let log = sources.audit.reader().leaves;
     let end = log.head().size;
     let mut next = end.saturating_sub(LEAVES_MAX);
     let mut leaves = Vec::new();
