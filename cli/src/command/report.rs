@@ -1,35 +1,21 @@
-//! `mintmark report`: reports the cluster's evidence for the controls that auditors examine.
-//!
-//! A report file is sealed: its hash is recorded in the audit log, and the file carries the inclusion proof. Reports
-//! contain no scores, because software cannot assess an organization. The controls are in `controls.toml`, and the
-//! queries in `leaf_queries` and `state_queries`.
+//! `mintmark report`: creates and verifies compliance reports.
+
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::context::decode_text;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
+use mintmark_reports::{Assessment, CryptoInventory, FileFormat};
+use mintmark_tlog::note::NoteVerifier;
+use mintmark_verifier::signed_log::tampered_log_error;
 
-use super::audit::DateOrAge;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::OutputFormat;
-
-mod controls;
-mod crypto;
-mod document;
-mod facts;
-mod html;
-mod leaf_queries;
-mod log_proofs;
-mod seal;
-mod state_queries;
-mod verify;
-
-use controls::{Framework, load_framework};
-use document::Report;
-use facts::ClusterFacts;
-use leaf_queries::LeafCounts;
-pub use log_proofs::LogProver;
-pub use seal::leaf_subject;
-pub use verify::{is_report, verify_report};
+use super::audit::LogKeyArgs;
 
 /// Subcommands of `mintmark report`.
 #[derive(Debug, Subcommand)]
@@ -67,7 +53,7 @@ Example:
 
 The command asks no server. The key comes from the operator of the cluster, who gets it from `mintmark audit verify`.
 The exit code is 8 if a single character was changed.")]
-    Verify(verify::VerifyArgs),
+    Verify(VerifyArgs),
 }
 
 impl ReportCommand {
@@ -100,6 +86,15 @@ pub struct ReportArgs {
     until: Option<DateOrAge>,
 }
 
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// Report file, in HTML or JSON.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    key: LogKeyArgs,
+}
+
 pub async fn run(command: ReportCommand, context: &Context) -> Result<(), Failure> {
     let (kind, args) = match command {
         ReportCommand::Soc2(args) => ("soc2", args),
@@ -108,19 +103,22 @@ pub async fn run(command: ReportCommand, context: &Context) -> Result<(), Failur
         ReportCommand::Hipaa(args) => ("hipaa", args),
         ReportCommand::NistCsf(args) => ("nist-csf", args),
         ReportCommand::Law0908(args) => ("law-09-08", args),
-        ReportCommand::Crypto => return crypto::run(context).await,
-        ReportCommand::Verify(args) => return verify::run(&args, context),
+        ReportCommand::Crypto => return list_keys(context).await,
+        ReportCommand::Verify(args) => {
+            let content = context.read(&args.file)?;
+            return verify_report(
+                &args.file,
+                &content,
+                &args.key.required_verifier()?,
+                context,
+            );
+        }
     };
-    let framework = load_framework(kind)?;
-    report(&framework, &args, context).await
+    create_report(kind, &args, context).await
 }
 
-async fn report(
-    framework: &Framework,
-    args: &ReportArgs,
-    context: &Context,
-) -> Result<(), Failure> {
-    let now = context.now();
+async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Result<(), Failure> {
+    let (now, output) = (context.now(), context.output);
     let since = args.since.resolve(now);
     let until = args.until.map_or(now, |until| until.resolve(now));
     if until <= since {
@@ -128,41 +126,88 @@ async fn report(
         return Err(Failure::new("MM-3532", Exit::Usage, what));
     }
     let channel = context.args.connect_server(&context.host).await?;
-    let facts = ClusterFacts::read(&channel).await?;
-    let counts = count_leaves(since..until, context).await?;
-    let mut prover = LogProver::connect(&channel).await?;
-    let is_file = context.output.wants_html() || context.output.format() == OutputFormat::Json;
-    let samples = match is_file {
-        true => prover.prove(counts.samples()).await?,
-        false => Vec::new(),
-    };
-    let times = [since, until, now];
-    let report = Report::new(framework, &facts, &counts, samples, &prover, times);
-    if !is_file {
-        return report.print_summary(context);
+    let assessment = Assessment::run(kind, since..until, now, &channel).await?;
+    if output.wants_html() {
+        return output.print_raw(&assessment.seal(FileFormat::Html).await?);
     }
-    let is_html = context.output.wants_html();
-    let (content, form) = match is_html {
-        true => (html::to_html(&report)?, seal::HTML),
-        false => (report.to_json()?, seal::JSON),
-    };
-    let content = form.strip_document_end(&content);
-    let proof = prover.record_report(&framework.kind, content).await?;
-    context
-        .output
-        .print_raw(&form.embed_proof(content, &proof)?)
+    if output.format() == OutputFormat::Json {
+        return output.print_raw(&assessment.seal(FileFormat::Json).await?);
+    }
+    let report = assessment.report;
+    let controls = report.controls.iter().map(|control| {
+        let results = control.query_results.iter();
+        let figures: Vec<_> = results.map(|result| result.summary.as_str()).collect();
+        record! {
+            _: control => flatten;
+            _: control.control => column("CONTROL");
+            _: control.title => column("TITLE");
+            _: control.answer.name() => column("ANSWER");
+            _: control.gaps.join("\n") => column("GAPS");
+            _: figures.join("\n") => wide("FIGURES");
+        }
+    });
+    output.print_records(controls, "controls")?;
+    print_note(&format!(
+        "{}, {} to {}, about {}. For auditors: -o html or -o json, which others can verify.",
+        report.title, report.since, report.until, report.scope
+    ));
+    Ok(())
 }
 
-/// Runs all queries in one pass over the events of the period.
-async fn count_leaves(
-    times: std::ops::Range<Timestamp>,
+async fn list_keys(context: &Context) -> Result<(), Failure> {
+    let channel = context.args.connect_server(&context.host).await?;
+    let inventory = CryptoInventory::read(&channel).await?;
+    if context.output.is_machine_readable() {
+        return context
+            .output
+            .print_structured(&inventory.to_cyclonedx(context.now()));
+    }
+    let keys = inventory.keys.iter().map(|key| {
+        record! {
+            _: key.name => column("KEY");
+            _: key.id => column("ID");
+            _: key.state => column("STATE");
+            _: key.algorithms.join(", ") => column("ALGORITHMS");
+            _: key.until => column("UNTIL");
+            _: key.purpose => wide("PURPOSE");
+        }
+    });
+    context.output.print_records(keys, "keys")
+}
+
+/// Verifies a report file and prints the result.
+pub fn verify_report(
+    path: &Path,
+    content: &[u8],
+    verifier: &NoteVerifier,
     context: &Context,
-) -> Result<LeafCounts, Failure> {
-    let mut counts = LeafCounts::new();
-    super::audit::read_leaves_between(times, context, |leaf| {
-        counts.observe(leaf);
-        Ok(())
-    })
-    .await?;
-    Ok(counts)
+) -> Result<(), Failure> {
+    let text = decode_text(path, content)?;
+    let verified = mintmark_reports::verify_report(&text, verifier).map_err(|why| {
+        tampered_log_error(format!("{} is not a report as it was made", path.display()))
+            .with_reason(why)
+            .with_next_step("get the file again from whoever made it, and the key from the operator of the cluster")
+    })?;
+    let (report, event) = (verified.report, verified.record);
+    let recorded_at = Timestamp::from_unix_millis(event.time_ms).to_string();
+    let samples = report.samples.len();
+    context.output.print_record(&record! {
+        "valid": true;
+        "report": report.framework;
+        "since": report.since;
+        "until": report.until;
+        _: format!("{} from {} to {}", report.framework, report.since, report.until) => label("report");
+        "scope": report.scope => label("about");
+        "recorded_at": recorded_at => label("recorded"), text(format!("{recorded_at} by {}", event.actor));
+        "recorded_by": event.actor;
+        "leaf": event.index => label("log"), text(format!("{}, leaf {}", verifier.name(), event.index));
+        "samples": samples => label("verified"), text(format!("every character, and {samples} sample leaves"));
+        "log": verifier.name();
+    })?;
+    if !context.output.is_machine_readable() {
+        print_note(
+            "The log proves who recorded this report and when. Its figures can be counted again in a copy of the log.",
+        );
+    }
+    Ok(())
 }

@@ -1,37 +1,17 @@
-//! `mintmark ui`: a read-only web console for the cluster.
-//!
-//! It queries the servers as the operator who started it, so it shows the same data as that operator's commands, and it
-//! stores nothing. Only browsers that opened a login URL from this command are served. Each server's own status page is
-//! in `ca_server::status_page`.
-
-mod access;
-mod changes;
-mod document;
-mod home;
-mod identities;
-mod leaf;
-mod operator;
-mod page_content;
-mod reasons;
-mod routes;
-
-use std::sync::Arc;
+//! `mintmark ui`: serves the web console on a loopback port.
 
 use clap::Args;
+use mintmark_cli_common::browser;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_console::{OperatorConnection, UiAuthenticator, console_router};
 use mintmark_runtime::drain::drain;
 use mintmark_runtime::http::HttpServer;
 use mintmark_runtime::network::Address;
 use mintmark_runtime::task::Tasks;
-use serde::Serialize;
-
-use self::access::UiAuthenticator;
-use self::operator::OperatorConnection;
-use self::routes::{UiState, routes};
-use crate::browser;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -61,11 +41,6 @@ pub struct UiArgs {
     consistency: ConsistencyArgs,
 }
 
-#[derive(Debug, Serialize)]
-struct UiAddress {
-    address: String,
-}
-
 /// Runs `mintmark ui` until it is interrupted.
 pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let connection = OperatorConnection::new(context.clone(), args.consistency.consistency);
@@ -80,18 +55,17 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let listener = listener.map_err(|e| failed(&e))?;
     let access = UiAuthenticator::new(&*context.host.entropy);
     let origin = format!("http://{}", listener.local_address());
-    let printed = UiAddress {
-        address: format!("{origin}{}", access.login_link()),
-    };
-    let fields = [("open", printed.address.clone())];
-    context.output.print_item(&printed, &fields)?;
+    let url = format!("{origin}{}", access.login_link());
+    context
+        .output
+        .print_record(&record! { "address": url => label("open") })?;
     let opened =
         !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_login_link()));
     print_note(match opened {
         true => "Your browser opens it. Ctrl-C ends the page.",
         false => "Open this address in a browser on this machine. Ctrl-C ends the page.",
     });
-    let server = HttpServer::new(routes(Arc::new(UiState { access, connection })));
+    let server = HttpServer::new(console_router(access, connection));
     let (tasks, (_running, watch)) = (Tasks::new(), drain());
     server.serve(listener, &tasks, watch).await;
     Ok(())

@@ -11,6 +11,7 @@ use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use http::{HeaderValue, StatusCode, header};
+use mintmark_client::failure::{Exit, Failure};
 use serde::Deserialize;
 use tonic::transport::Channel;
 
@@ -26,7 +27,6 @@ use super::leaf::{leaf_proof, show_leaf};
 use super::operator::{Operator, OperatorConnection};
 use super::page_content::PageContent;
 use super::reasons::explain_subject;
-use crate::failure::{Exit, Failure};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
@@ -34,14 +34,15 @@ const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-
                       form-action 'self'; frame-ancestors 'none'";
 
 /// State shared by all requests.
-pub struct UiState {
-    pub access: UiAuthenticator,
-    pub connection: OperatorConnection,
+struct UiState {
+    access: UiAuthenticator,
+    connection: OperatorConnection,
 }
 
 type SharedPageState = State<Arc<UiState>>;
 
-pub fn routes(state: Arc<UiState>) -> Router {
+pub fn console_router(access: UiAuthenticator, connection: OperatorConnection) -> Router {
+    let state = Arc::new(UiState { access, connection });
     let secret_path_prefix = state.access.secret_path_prefix();
     let at = |page: &str| format!("{secret_path_prefix}/{page}");
     let style = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];

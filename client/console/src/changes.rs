@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
+use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves};
+use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table, page_url, short_id};
-use crate::command::audit::{CHANGE_ACTIONS, audit_client, parse_serial, search_leaves};
-use crate::failure::Failure;
 
 /// Number of events per page.
 const PAGE_SIZE: usize = 50;
@@ -174,7 +175,7 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
         .as_ref()
         .filter(|entry| !entry.spiffe_id.is_empty());
     let subject = entry.map_or(&leaf.subject, |entry| &entry.spiffe_id);
-    let is_denied = leaf.decision == ca_server::state::DECISION_DENIED;
+    let is_denied = leaf.decision == mintmark_state::DECISION_DENIED;
     let mut what = format!("{} {}", leaf.action, short_id(subject));
     if is_denied {
         what.push_str(&format!(" was refused: {}", leaf.reason));

@@ -3,13 +3,13 @@
 //! Rendering is pure, and untrusted text is escaped by [`HtmlWriter`]. Pages work without JavaScript, by keyboard and
 //! on narrow screens.
 
-use ca_server::status_page::html::HtmlWriter;
-use ca_server::status_page::relative_time::format_relative_time;
+use mintmark_client::failure::Failure;
+use mintmark_html::relative_time::format_relative_time;
+use mintmark_html::text::HtmlWriter;
 use mintmark_identity::clock::Timestamp;
 
 use super::operator::Operator;
 use super::page_content::{Cell, CellContent, PageContent, Table};
-use crate::failure::Failure;
 
 /// A page of the console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -283,8 +283,8 @@ pub fn render_access_denied() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::ui::page_content::page_url;
-    use crate::failure::Exit;
+    use crate::page_content::page_url;
+    use mintmark_client::failure::Exit;
 
     fn render(text: &str, answer: Result<PageContent, Failure>) -> String {
         let page = Page {

@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_client::failure::{Exit, Failure};
 use serde::Deserialize;
-
-use crate::failure::{Exit, Failure};
 
 const CONTROLS: &str = include_str!("controls.toml");
 

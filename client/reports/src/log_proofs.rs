@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as audit;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
@@ -18,8 +20,6 @@ use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 use super::document::SampleLeaf;
-use crate::connect::send_request;
-use crate::failure::{Exit, Failure};
 
 /// How many times to poll for a checkpoint. The log is signed about once a second.
 const TRIES: u32 = 60;

@@ -1,22 +1,20 @@
-//! `report crypto`: lists the algorithms and keys in use, as a table or a CycloneDX inventory (CBOM).
+//! Lists the algorithms and keys in use, and renders them as a CycloneDX inventory (CBOM).
 //!
 //! Keys are read from the cluster's current state. The output contains no secrets, and nothing from which a secret can
 //! be derived.
 
 use std::collections::BTreeSet;
 
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
-use serde::Serialize;
 use serde_json::{Value, json};
+use tonic::transport::Channel;
 
 use super::facts::{ClusterFacts, ClusterWideFacts};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::TableRow;
 
 /// An algorithm as described in CycloneDX.
 struct Algorithm {
@@ -63,40 +61,46 @@ const ALGORITHMS: &[Algorithm] = &[
 ];
 
 /// A key or protocol that uses algorithms.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-struct KeyUse {
-    name: String,
+#[derive(Debug)]
+pub struct KeyUse {
+    pub name: String,
     /// A public identifier, never the key itself.
-    id: String,
-    purpose: String,
-    algorithms: Vec<&'static str>,
+    pub id: String,
+    pub purpose: String,
+    pub algorithms: Vec<&'static str>,
     /// CycloneDX type: public-key, private-key, secret-key, or protocol for TLS.
     kind: &'static str,
     /// CycloneDX key state.
-    state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<String>,
+    pub state: &'static str,
+    pub until: Option<String>,
 }
 
-pub async fn run(context: &Context) -> Result<(), Failure> {
-    let channel = context.args.connect_server(&context.host).await?;
-    let facts = ClusterFacts::read(&channel).await?;
-    let cluster = facts.cluster_wide.ok_or_else(|| {
-        let what = "only roles for the whole cluster see its keys";
-        Failure::new("MM-3011", Exit::Denied, what)
-            .with_next_step("ask somebody with role `auditor`, or run the command on a server")
-    })?;
-    let mut audit = AuditClient::new(channel);
-    let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
-    let keys = keys_in_use(&cluster, &log.origin, &log.vkey);
-    if context.output.is_machine_readable() {
-        return context.output.print_structured(&to_cyclonedx(
-            &keys,
-            &cluster.status.trust_domain,
-            context.now(),
-        ));
+/// The keys that a cluster uses.
+#[derive(Debug)]
+pub struct CryptoInventory {
+    pub keys: Vec<KeyUse>,
+    trust_domain: String,
+}
+
+impl CryptoInventory {
+    pub async fn read(channel: &Channel) -> Result<Self, Failure> {
+        let facts = ClusterFacts::read(channel).await?;
+        let cluster = facts.cluster_wide.ok_or_else(|| {
+            let what = "only roles for the whole cluster see its keys";
+            Failure::new("MM-3011", Exit::Denied, what)
+                .with_next_step("ask somebody with role `auditor`, or run the command on a server")
+        })?;
+        let mut audit = AuditClient::new(channel.clone());
+        let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
+        Ok(Self {
+            keys: keys_in_use(&cluster, &log.origin, &log.vkey),
+            trust_domain: cluster.status.trust_domain,
+        })
     }
-    context.output.print_list(&keys, "keys")
+
+    pub fn to_cyclonedx(&self, now: Timestamp) -> Value {
+        to_cyclonedx(&self.keys, &self.trust_domain, now)
+    }
 }
 
 fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
@@ -301,26 +305,6 @@ impl KeyUse {
             "assetType": "related-crypto-material",
             "relatedCryptoMaterialProperties": material,
         })
-    }
-}
-
-impl TableRow for KeyUse {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["KEY", "ID", "STATE", "ALGORITHMS", "UNTIL"];
-        titles.extend(wide.then_some("PURPOSE"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.id.clone(),
-            self.state.to_owned(),
-            self.algorithms.join(", "),
-            self.until.clone().unwrap_or_else(|| "-".to_owned()),
-        ];
-        cells.extend(wide.then(|| self.purpose.clone()));
-        cells
     }
 }
 

@@ -1,11 +1,11 @@
 //! The home page, with links to all pages and the next expirations.
 
+use mintmark_cli_common::expiring::{ExpiringItem, ExpiringItems, list_expiring};
+use mintmark_client::failure::Failure;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table};
-use crate::command::expiring::{ExpiringItem, ExpiringItems, list_expiring};
-use crate::failure::Failure;
 
 /// Number of expirations shown on the home page and on their own page.
 const HOME_EXPIRING_LIMIT: u32 = 5;

@@ -1,7 +1,6 @@
 //! A report that was made and sealed by a log of the test's own, and every way to change it.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::note::NoteSigner;
 use mintmark_tlog::{Checkpoint, Frontier};
 use prost::Message as _;
@@ -100,18 +99,18 @@ fn sealed(is_page: bool, subject: &str) -> String {
 }
 
 fn verified(text: &str) -> Result<VerifiedReport, String> {
-    check(&normalize_line_endings(text), signer().verifier())
+    verify_report(text, signer().verifier())
 }
 
 #[test]
 fn a_report_verifies_with_nothing_but_the_key_and_one_changed_character_fails() {
     for is_page in [false, true] {
         let text = sealed(is_page, "operator/1");
-        let report = verified(&text).unwrap();
-        assert_eq!((report.leaf, report.samples), (1, 1));
+        let VerifiedReport { report, record } = verified(&text).unwrap();
+        assert_eq!((record.index, report.samples.len()), (1, 1));
         assert!(is_report(text.as_bytes()));
         let other = NoteSigner::from_seed(ORIGIN, &[8; 32]).unwrap();
-        assert!(check(&normalize_line_endings(&text), other.verifier()).is_err());
+        assert!(verify_report(&text, other.verifier()).is_err());
         // Each character in turn takes long in a test build: every seventh, and all of the proof.
         let proof = text.rfind("proof").unwrap();
         let places = text

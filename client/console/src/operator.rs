@@ -4,6 +4,11 @@
 
 use std::time::Duration;
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
+use mintmark_client::shell::quote;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -13,12 +18,6 @@ use mintmark_proto::mintmark::signin::v1::{WhoAmIRequest, WhoAmIResponse};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::shell::quote;
 
 /// Age at which to reconnect, in order to pick up the operator's renewed SVID.
 const CHANNEL_AGE_MAX: Duration = Duration::from_secs(60);

@@ -2,7 +2,11 @@
 //!
 //! A caller with a scoped role receives no facts from outside that scope, and the report states this.
 
-use mintmark_identity::grant::Grant;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
+use mintmark_client::grants::list_grants;
+use mintmark_governance::grant::Grant;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, GetRuleRequest};
 use mintmark_proto::mintmark::cluster::v1 as cluster;
@@ -16,11 +20,6 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::state::v1 as state;
 use tonic::Code;
 use tonic::transport::Channel;
-
-use crate::command::grant;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::Consistency;
-use crate::failure::Failure;
 
 /// The caller and the facts visible to them.
 #[derive(Debug)]
@@ -88,7 +87,7 @@ impl ClusterWideFacts {
             GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let asked = roles.get_status(governance::GetStatusRequest {});
         let governance = send_request("read the status", asked).await?;
-        let grants = grant::list_grants(&mut roles, Consistency::default()).await?;
+        let grants = list_grants(&mut roles, Consistency::default()).await?;
         let mut approvals = ApprovalsClient::new(channel.clone());
         let asked = approvals.get_rule(GetRuleRequest {});
         let approval_rule = send_request("read the rule for approvals", asked)

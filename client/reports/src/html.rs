@@ -2,10 +2,10 @@
 //!
 //! All cluster data is escaped. The page embeds the report's data, so it is also machine-readable.
 
-use ca_server::status_page::html::HtmlWriter;
+use mintmark_client::failure::Failure;
+use mintmark_html::text::HtmlWriter;
 
 use super::document::{ControlAssessment, ControlStatus, Report, SampleLeaf};
-use crate::failure::Failure;
 
 const HEAD: &str = concat!(
     "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n",

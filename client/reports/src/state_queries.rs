@@ -2,11 +2,11 @@
 //!
 //! `controls.toml` refers to queries by name. Every gap that a query reports includes a remedy.
 
-use ca_server::state::describe_rule;
+use mintmark_governance::grant::Grant;
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::Grant;
-use mintmark_identity::role::OperatorRole;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Incident, WitnessMode};
+use mintmark_state::describe_rule;
 
 use super::facts::ClusterWideFacts;
 
@@ -243,7 +243,7 @@ fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::grant::GrantId;
+    use mintmark_governance::grant::GrantId;
     use mintmark_identity::scope::Scope;
     use mintmark_proto::mintmark::approval::v1::ApprovalRule;
     use mintmark_proto::mintmark::cluster::v1::Witnesses;

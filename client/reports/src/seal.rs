@@ -5,10 +5,9 @@
 
 use std::borrow::Cow;
 
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_tlog::offline::OfflineProof;
 use sha2::{Digest as _, Sha256};
-
-use crate::failure::{Exit, Failure};
 
 /// How a proof is embedded in a file format.
 #[derive(Debug, Clone, Copy)]
@@ -84,5 +83,5 @@ pub fn leaf_subject(kind: &str, content: &str) -> String {
     let sha256 = Sha256::digest(content).to_vec();
     let kind = kind.to_owned();
     let record = mintmark_proto::mintmark::raft::v1::RecordReport { kind, sha256 };
-    ca_server::state::report_leaf_subject(&record)
+    mintmark_state::report_leaf_subject(&record)
 }

@@ -2,20 +2,21 @@
 //!
 //! The proof is verified here in the same way as its recipient will verify it.
 
-use mintmark_audit::document::LeafDocument;
-use mintmark_consensus::store::erased::{is_erased, stored_hash};
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_events::document::LeafDocument;
 use mintmark_proto::mintmark::audit::v1 as wire;
+use mintmark_state::erased::{is_erased, stored_hash};
 use mintmark_tlog::Hash;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::offline::OfflineProof;
+use mintmark_verifier::leaf::read_leaf_at;
+use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table, page_url};
-use crate::command::audit::{audit_client, leaf};
-use crate::connect::send_request;
-use crate::failure::{Exit, Failure};
 
 /// Shows all fields of a leaf.
 pub async fn show_leaf(
@@ -24,7 +25,7 @@ pub async fn show_leaf(
     number: u64,
 ) -> Result<PageContent, Failure> {
     let bytes = read_leaf(connection, channel, number).await?;
-    let document = LeafDocument::from(leaf::read_leaf_at(number, &bytes)?);
+    let document = LeafDocument::from(read_leaf_at(number, &bytes)?);
     let mut rows = Vec::new();
     if let Ok(document) = serde_json::to_value(&document) {
         add_rows("", &document, &mut rows);

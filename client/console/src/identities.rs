@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_cli_common::agent_presence::{fetch_agent_presence, format_node_names};
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
@@ -9,14 +12,12 @@ use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_verifier::search::search_leaves;
+use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table, page_url, short_id};
-use crate::agent_presence::{fetch_agent_presence, format_node_names};
-use crate::command::audit::{audit_client, search_leaves};
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::failure::{Exit, Failure};
 
 /// Number of entries per page.
 const PAGE_SIZE: i32 = 50;
@@ -73,7 +74,7 @@ pub async fn find_identities(
             false => {
                 let words = text
                     .split_whitespace()
-                    .map(|word| format!(" | grep -i -- {}", crate::shell::quote(word)));
+                    .map(|word| format!(" | grep -i -- {}", mintmark_client::shell::quote(word)));
                 let list = connection.command(&["entry", "list", "-o", "wide"]);
                 list + &words.collect::<String>()
             }
@@ -197,7 +198,7 @@ impl MachineNames {
         agents.sort();
         agents.dedup();
         agents.retain(|agent| SpiffeId::parse(agent).is_ok());
-        agents.truncate(mintmark_consensus::AGENTS_PER_QUERY_MAX);
+        agents.truncate(mintmark_proto::header::AGENTS_PER_QUERY_MAX);
         let sights = fetch_agent_presence(channel, agents).await.into_iter();
         let named = sights.map(|(agent, sight)| {
             let name = match (format_node_names(&sight), sight.host.as_str()) {

@@ -1,13 +1,13 @@
 //! The page that explains why a process or pod has no identity.
 
+use mintmark_cli_common::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
+use mintmark_cli_common::selector_typos;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 use super::operator::OperatorConnection;
 use super::page_content::{Cell, PageContent, Table, page_url, short_id};
-use crate::command::entry::selector_typos;
-use crate::command::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
-use crate::failure::{Exit, Failure};
 
 /// Maximum number of rows per table.
 const ROWS_MAX: usize = 50;

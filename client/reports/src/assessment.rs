@@ -1,0 +1,178 @@
+//! Assesses the controls of a framework against the cluster's state and audit log.
+
+use std::ops::Range;
+
+use mintmark_client::failure::Failure;
+use mintmark_identity::clock::Timestamp;
+use mintmark_verifier::search::read_leaves_between;
+use tonic::transport::Channel;
+
+use super::controls::{Control, load_framework};
+use super::document::{ControlAssessment, ControlStatus, FORMAT, QueryResult, Report};
+use super::facts::ClusterFacts;
+use super::leaf_queries::LeafCounts;
+use super::log_proofs::LogProver;
+use super::state_queries::STATE_QUERIES;
+use super::{html, seal};
+
+#[derive(Debug, Clone, Copy)]
+pub enum FileFormat {
+    Html,
+    Json,
+}
+
+/// A report that is not sealed yet, and so has no samples.
+#[derive(Debug)]
+pub struct Assessment {
+    pub report: Report,
+    counts: LeafCounts,
+    prover: LogProver,
+}
+
+impl Assessment {
+    /// Runs the queries of the framework `kind`, in one pass over the audit events of the period.
+    pub async fn run(
+        kind: &str,
+        period: Range<Timestamp>,
+        now: Timestamp,
+        channel: &Channel,
+    ) -> Result<Self, Failure> {
+        let framework = load_framework(kind)?;
+        let facts = ClusterFacts::read(channel).await?;
+        let mut counts = LeafCounts::new();
+        read_leaves_between(period.clone(), channel, |leaf| {
+            counts.observe(leaf);
+            Ok(())
+        })
+        .await?;
+        let prover = LogProver::connect(channel).await?;
+        let assess = |control| ControlAssessment::new(control, &facts, &counts, now);
+        let trust_domain = prover.origin().split('/').next().unwrap_or_default();
+        let report = Report {
+            format: FORMAT.to_owned(),
+            framework: framework.kind,
+            title: framework.title,
+            trust_domain: trust_domain.to_owned(),
+            since: period.start.to_string(),
+            until: period.end.to_string(),
+            made_at: now.to_string(),
+            made_by: facts.caller.clone(),
+            scope: facts.describe_scope(),
+            leaves: counts.leaves,
+            controls: framework.controls.iter().map(assess).collect(),
+            samples: Vec::new(),
+            log_origin: prover.origin().to_owned(),
+            vkey: prover.vkey().to_owned(),
+            checkpoint: String::new(),
+        };
+        Ok(Self {
+            report,
+            counts,
+            prover,
+        })
+    }
+
+    /// Adds the samples with their proofs, records the report in the audit log, and returns the sealed file.
+    pub async fn seal(mut self, format: FileFormat) -> Result<String, Failure> {
+        let report = &mut self.report;
+        report.samples = self.prover.prove(self.counts.samples()).await?;
+        // Proving may have waited for a newer checkpoint.
+        report.checkpoint = self.prover.checkpoint().to_owned();
+        for result in report
+            .controls
+            .iter_mut()
+            .flat_map(|control| &mut control.query_results)
+        {
+            let matches = self.counts.get(&result.query).into_iter();
+            result.leaves = matches
+                .flat_map(|(_, found)| &found.samples)
+                .map(|leaf| leaf.index)
+                .collect();
+        }
+        let (document, embedding) = match format {
+            FileFormat::Html => (html::to_html(report)?, seal::HTML),
+            FileFormat::Json => (report.to_json()?, seal::JSON),
+        };
+        let content = embedding.strip_document_end(&document);
+        let proof = self
+            .prover
+            .record_report(&report.framework, content)
+            .await?;
+        embedding.embed_proof(content, &proof)
+    }
+}
+
+impl ControlAssessment {
+    fn new(control: &Control, facts: &ClusterFacts, counts: &LeafCounts, now: Timestamp) -> Self {
+        let (mut query_results, mut gaps) = (Vec::<QueryResult>::new(), Vec::new());
+        let names = control
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.evidence_queries);
+        for name in names {
+            if query_results.iter().any(|figure| figure.query == *name) {
+                continue;
+            }
+            let (figure, gap) = answer_query(name, facts, counts, now);
+            query_results.push(figure);
+            gaps.extend(gap);
+        }
+        let answer = match (control.topics.is_empty(), gaps.is_empty()) {
+            (true, _) => ControlStatus::OutOfScope,
+            (false, true) => ControlStatus::Evidenced,
+            (false, false) => ControlStatus::Gap,
+        };
+        let out_of_scope = control.topics.iter().map(|topic| &topic.out_of_scope);
+        let out_of_scope = out_of_scope.chain([&control.out_of_scope]);
+        Self {
+            control: control.id.clone(),
+            previous_edition_id: control.previous_edition_id.clone(),
+            title: control.title.clone(),
+            answer,
+            product_behavior: control
+                .topics
+                .iter()
+                .map(|topic| topic.product_behavior.clone())
+                .collect(),
+            query_results,
+            gaps,
+            out_of_scope: out_of_scope
+                .filter(|text| !text.is_empty())
+                .cloned()
+                .collect(),
+        }
+    }
+}
+
+/// Evaluates a query, and returns its result and any gap that it found.
+fn answer_query(
+    name: &str,
+    facts: &ClusterFacts,
+    counts: &LeafCounts,
+    now: Timestamp,
+) -> (QueryResult, Option<String>) {
+    let figure = |summary: String| QueryResult {
+        query: name.to_owned(),
+        summary,
+        count: None,
+        leaves: Vec::new(),
+    };
+    if let Some((what, found)) = counts.get(name) {
+        let counted = QueryResult {
+            count: Some(found.count),
+            ..figure(format!("{} {what}", found.count))
+        };
+        return (counted, None);
+    }
+    let query = STATE_QUERIES.iter().find(|query| query.name == name);
+    match (query, &facts.cluster_wide) {
+        (Some(query), Some(cluster)) => {
+            let answer = (query.evaluate)(cluster, now);
+            (figure(answer.summary), answer.gap)
+        }
+        _ => (
+            figure("Only roles for the whole cluster see this.".to_owned()),
+            None,
+        ),
+    }
+}

@@ -1,0 +1,133 @@
+//! The file format of a report.
+//!
+//! Field names are stable, and each sample leaf can be verified individually from the file.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_tlog::Hash;
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+
+/// The format that this build writes and reads.
+pub const FORMAT: &str = "mintmark-report/1";
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    pub format: String,
+    /// The framework's command name, such as soc2.
+    #[serde(rename = "report")]
+    pub framework: String,
+    pub title: String,
+    pub trust_domain: String,
+    pub since: String,
+    pub until: String,
+    pub made_at: String,
+    /// A SPIFFE ID, or `local`.
+    pub made_by: String,
+    /// A description of what the report covers, which depends on its author's roles.
+    pub scope: String,
+    /// Number of events in the period that are visible to the author.
+    pub leaves: u64,
+    pub controls: Vec<ControlAssessment>,
+    /// Sample events that serve as evidence, each with its proof.
+    pub samples: Vec<SampleLeaf>,
+    /// The log's name. A verifier must obtain the log's public key independently.
+    #[serde(rename = "log")]
+    pub log_origin: String,
+    pub vkey: String,
+    /// The checkpoint against which the samples are proved.
+    pub checkpoint: String,
+}
+
+/// The assessment of one control.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ControlAssessment {
+    pub control: String,
+    #[serde(rename = "before", default, skip_serializing_if = "String::is_empty")]
+    pub previous_edition_id: String,
+    pub title: String,
+    pub answer: ControlStatus,
+    #[serde(rename = "says")]
+    pub product_behavior: Vec<String>,
+    #[serde(rename = "figures")]
+    pub query_results: Vec<QueryResult>,
+    pub gaps: Vec<String>,
+    #[serde(rename = "not_ours")]
+    pub out_of_scope: Vec<String>,
+}
+
+/// The outcome for a control.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ControlStatus {
+    /// The product provides evidence.
+    #[serde(rename = "shown")]
+    Evidenced,
+    /// Evidence or configuration is missing.
+    #[serde(rename = "gap")]
+    Gap,
+    /// The control is outside the product's scope.
+    #[serde(rename = "not this product's")]
+    OutOfScope,
+}
+
+impl ControlStatus {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Evidenced => "shown",
+            Self::Gap => "gap",
+            Self::OutOfScope => "not this product's",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct QueryResult {
+    pub query: String,
+    #[serde(rename = "says")]
+    pub summary: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
+    /// Indexes of leaves among `samples`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leaves: Vec<u64>,
+}
+
+/// A leaf of the log with its inclusion proof.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SampleLeaf {
+    pub index: u64,
+    pub time: String,
+    pub actor: String,
+    pub action: String,
+    pub subject: String,
+    pub decision: String,
+    /// The leaf's bytes in base64, like the hashes.
+    pub leaf: String,
+    pub hashes: Vec<String>,
+}
+
+impl SampleLeaf {
+    pub fn new(leaf: &Leaf, hashes: &[Hash]) -> Self {
+        Self {
+            index: leaf.index,
+            time: Timestamp::from_unix_millis(leaf.time_ms).to_string(),
+            actor: leaf.actor.clone(),
+            action: leaf.action.clone(),
+            subject: leaf.subject.clone(),
+            decision: leaf.decision.clone(),
+            leaf: BASE64.encode(leaf.encode_to_vec()),
+            hashes: hashes.iter().map(|hash| BASE64.encode(hash)).collect(),
+        }
+    }
+}
+
+impl Report {
+    pub fn to_json(&self) -> Result<String, Failure> {
+        serde_json::to_string_pretty(self).map_err(|error| {
+            Failure::new("MM-3002", Exit::Failure, "cannot write the report").with_cause(&error)
+        })
+    }
+}
