@@ -15,12 +15,12 @@ use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::StatusCode;
+use maud::{Markup, html};
 use mintmark_consensus::Consensus;
 use mintmark_governance::approval::RequestId;
 use mintmark_governance::webauthn::{
     ApprovalPageOrigin, der_to_fixed_width_signature, registration_challenge,
 };
-use mintmark_html::text::HtmlWriter;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::code;
@@ -33,7 +33,7 @@ use mintmark_state::{State, describe_request};
 use serde::Deserialize;
 use tonic::{Code, Status};
 
-use crate::page::{content_security_policy, to_page_response};
+use crate::page::PageLayout;
 
 const STYLE: &str = include_str!("approval_page/style.css");
 const SCRIPT: &str = include_str!("approval_page/sign.js");
@@ -53,14 +53,14 @@ pub trait ApprovalGate: Send + Sync + 'static {
 struct ApprovalPages {
     consensus: Consensus,
     gate: Box<dyn ApprovalGate>,
-    policy: String,
+    layout: PageLayout,
 }
 
 pub fn approval_router(consensus: Consensus, gate: impl ApprovalGate) -> Router {
     let pages = ApprovalPages {
         consensus,
         gate: Box::new(gate),
-        policy: content_security_policy(STYLE, SCRIPT),
+        layout: PageLayout::new(STYLE, SCRIPT),
     };
     Router::new()
         .route("/approve/{id}", get(show_request).post(approve))
@@ -140,34 +140,6 @@ impl ApprovalPages {
         })?;
         Ok((source, page))
     }
-
-    fn respond(&self, html: HtmlWriter) -> Response {
-        to_page_response(html.finish(), &self.policy)
-    }
-}
-
-/// Writes the start of a page, up to the attributes of its main element.
-fn begin(title: &'static str, page: &ApprovalPageOrigin, challenge: &[u8; 32]) -> HtmlWriter {
-    let mut html = HtmlWriter::default();
-    html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
-        .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>")
-        .markup(title)
-        .markup(" – Mintmark</title><style>")
-        .markup(STYLE)
-        .markup("</style></head><body><main data-host=\"")
-        .untruncated_text(page.host())
-        .markup("\" data-challenge=\"")
-        .untruncated_text(&URL_SAFE_NO_PAD.encode(challenge));
-    html
-}
-
-/// Writes the end of a page, with its button.
-fn end(html: &mut HtmlWriter, button: &'static str) {
-    html.markup("<button type=\"button\">")
-        .markup(button)
-        .markup("</button><p id=\"answer\" role=\"status\"></p></main><script>")
-        .markup(SCRIPT)
-        .markup("</script></body></html>\n");
 }
 
 async fn show_request(
@@ -188,33 +160,31 @@ async fn show_request(
         found.ok_or_else(|| not_found("a request that waits for an approval"))?;
     let words = describe_request(&request.action, &request.changes);
     let words = words.ok_or_else(|| not_found("a description of the request in this release"))?;
-    let mut html = begin("Approve", &page, &action);
-    html.markup("\"><h1>");
-    html.markup(match request.confirm_by_ms {
-        0 => "Do you approve this?",
-        _ => "This was done without approval. Do you confirm it?",
-    });
-    html.markup("</h1><ul>");
-    for line in &words {
-        html.markup("<li>").untruncated_text(line).markup("</li>");
-    }
-    html.markup("</ul><dl>");
-    let reason = match request.reason.as_str() {
-        "" => "none given",
-        reason => reason,
+    let body = html! {
+        main data-host=(page.host()) data-challenge=(URL_SAFE_NO_PAD.encode(action)) {
+            @if request.confirm_by_ms == 0 {
+                h1 { "Do you approve this?" }
+            } @else {
+                h1 { "This was done without approval. Do you confirm it?" }
+            }
+            ul.card { @for line in &words { li { (line) } } }
+            dl {
+                dt { "Asked by" } dd { (request.requester) }
+                dt { "Reason" } dd { @if request.reason.is_empty() { "none given" } @else { (request.reason) } }
+                dt { "Expires" } dd { (Timestamp::from_unix_millis(request.expires_at_ms)) }
+            }
+            (sign_button("Approve"))
+        }
     };
-    let until = Timestamp::from_unix_millis(request.expires_at_ms).to_string();
-    for (name, value) in [
-        ("Asked by", request.requester.as_str()),
-        ("Reason", reason),
-        ("Expires", until.as_str()),
-    ] {
-        html.markup("<dt>").markup(name).markup("</dt><dd>");
-        html.untruncated_text(value).markup("</dd>");
+    Ok(pages.layout.respond("Approve", Markup::default(), body))
+}
+
+/// The button that the script attaches to, and the element in which it reports the result.
+fn sign_button(label: &str) -> Markup {
+    html! {
+        button type="button" { (label) }
+        p id="answer" role="status" {}
     }
-    html.markup("</dl>");
-    end(&mut html, "Approve");
-    Ok(pages.respond(html))
 }
 
 async fn approve(
@@ -258,16 +228,17 @@ async fn show_registration(
     let operator = asked.operator.as_str();
     let id = SpiffeId::parse(operator).ok().and_then(|id| id.operator());
     let id = id.ok_or_else(|| not_found("such an operator"))?;
-    let mut html = begin(
-        "Add an authenticator",
-        &page,
-        &registration_challenge(operator),
-    );
-    html.markup("\" data-user=\"")
-        .untruncated_text(&id.to_string())
-        .markup("\"><h1>Add an authenticator</h1><p>With a security key, a phone or this computer, you then approve as ")
-        .untruncated_text(operator)
-        .markup(". It has to ask for a PIN, a finger or a face.</p>");
-    end(&mut html, "Add");
-    Ok(pages.respond(html))
+    let title = "Add an authenticator";
+    let challenge = URL_SAFE_NO_PAD.encode(registration_challenge(operator));
+    let body = html! {
+        main data-host=(page.host()) data-challenge=(challenge) data-user=(id) {
+            h1 { (title) }
+            p {
+                "With a security key, a phone or this computer, you then approve as " (operator)
+                ". It has to ask for a PIN, a finger or a face."
+            }
+            (sign_button("Add"))
+        }
+    };
+    Ok(pages.layout.respond(title, Markup::default(), body))
 }

@@ -17,13 +17,14 @@ use axum::extract::{Extension, State};
 use axum::response::Response;
 use axum::routing::get;
 use http::HeaderMap;
+use maud::html;
 use mintmark_runtime::http::ConnectionInfo;
 
 use self::access::{PageAccess, PageAccessDenied};
 use self::facts::PageData;
 use self::recent::RecentActivityCache;
 pub use self::sources::StatusSources;
-use crate::page::{content_security_policy, to_page_response};
+use crate::page::PageLayout;
 
 const STYLE: &str = include_str!("status_page/style.css");
 const SCRIPT: &str = include_str!("status_page/renew.js");
@@ -32,7 +33,7 @@ struct StatusPage {
     sources: StatusSources,
     access: PageAccess,
     recent: RecentActivityCache,
-    policy: String,
+    layout: PageLayout,
 }
 
 /// Returns the page's router, which is empty if the page is disabled.
@@ -44,7 +45,7 @@ pub fn status_page_router(sources: StatusSources, access: PageAccess) -> Router 
         sources,
         access,
         recent: RecentActivityCache::default(),
-        policy: content_security_policy(STYLE, SCRIPT),
+        layout: PageLayout::new(STYLE, SCRIPT),
     };
     Router::new()
         .route("/", get(show))
@@ -59,6 +60,9 @@ async fn show(
     page.access.check(&caller.peer, &headers)?;
     let recent = page.recent.get(&page.sources).await;
     let facts = PageData::collect(&page.sources, recent);
-    let html = document::render_page(&facts, STYLE, SCRIPT);
-    Ok(to_page_response(html, &page.policy))
+    let refresh = html! { noscript { meta http-equiv="refresh" content="5"; } };
+    let body = document::render_body(&facts);
+    Ok(page
+        .layout
+        .respond(&facts.status.trust_domain, refresh, body))
 }

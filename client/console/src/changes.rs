@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mintmark_client::failure::Failure;
+use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
@@ -13,7 +14,7 @@ use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
-use super::page_content::{Cell, PageContent, Table, page_url, short_id};
+use super::page_content::{PageContent, page_url, short_id};
 
 /// Number of events per page.
 const PAGE_SIZE: usize = 50;

@@ -1,15 +1,15 @@
 //! Renders the console's pages as HTML.
 //!
-//! Rendering is pure, and untrusted text is escaped by [`HtmlWriter`]. Pages work without JavaScript, by keyboard and
-//! on narrow screens.
+//! Rendering is pure. Pages work without JavaScript, by keyboard and on narrow screens.
 
+use maud::{Markup, html};
 use mintmark_client::failure::Failure;
-use mintmark_html::relative_time::format_relative_time;
-use mintmark_html::text::HtmlWriter;
+use mintmark_html::Document;
+use mintmark_html::text::LengthLimit::{Name, Sentence};
 use mintmark_identity::clock::Timestamp;
 
 use super::operator::Operator;
-use super::page_content::{Cell, CellContent, PageContent, Table};
+use super::page_content::PageContent;
 
 /// A page of the console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,216 +75,130 @@ pub struct Page<'a> {
 
 impl Page<'_> {
     pub fn render(&self) -> String {
-        let mut html = HtmlWriter::default();
-        self.head(&mut html);
-        html.markup("<main id=\"main\">");
-        if let Some(trouble) = self.operator.server_problems() {
-            html.markup("<p class=\"trouble\" role=\"alert\">")
-                .text(&trouble);
-            html.markup(" <code>mintmark doctor</code></p>");
-        }
-        match self.definition {
-            Some(definition) => {
-                html.markup("<h1>").markup(definition.title).markup("</h1>");
-                self.form(&mut html, definition, "question");
-            }
-            None => {
-                html.markup("<h1>What do you want to know?</h1><div class=\"questions\">");
-                for definition in QUESTIONS {
-                    if definition.search_field.is_some() {
-                        html.markup("<section><h2>")
-                            .markup(definition.title)
-                            .markup("</h2>");
-                        self.form(&mut html, definition, definition.path);
-                        html.markup("</section>");
-                    }
-                }
-                html.markup("</div><h2><a href=\"expiring\">")
-                    .markup(EXPIRING.title)
-                    .markup("</a></h2>");
-            }
-        }
-        match self.answer {
-            Ok(answer) => self.answer(&mut html, answer),
-            Err(failure) => render_failure(&mut html, failure),
-        }
-        html.markup("</main></body></html>\n");
-        html.finish()
-    }
-
-    fn head(&self, html: &mut HtmlWriter) {
-        let title = self
-            .definition
-            .map_or("Mintmark", |definition| definition.title);
+        let title = self.definition.map_or("Mintmark", |page| page.title);
         let domain = self.operator.trust_domain();
         // The trust domain is unknown if no server responded.
-        let (dash, home) = match domain.as_str() {
-            "" => ("", "Mintmark"),
-            domain => (" – ", domain),
+        let (title, home) = match domain.as_str() {
+            "" => (title.to_owned(), "Mintmark"),
+            domain => (format!("{title} – {domain}"), domain),
         };
-        html.markup("<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">")
-            .markup("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>")
-            .markup(title)
-            .markup(dash)
-            .text(&domain)
-            .markup("</title><link rel=\"stylesheet\" href=\"page.css\"><link rel=\"icon\" href=\"data:,\">")
-            .markup("<script src=\"page.js\" defer></script></head><body>")
-            .markup("<a class=\"skip\" href=\"#main\">Skip to the answer</a><header><a class=\"home\" href=\"./\">")
-            .text(home)
-            .markup("</a><nav aria-label=\"Questions\">");
-        for definition in QUESTIONS {
-            html.markup("<a href=\"")
-                .markup(definition.path)
-                .markup("\"");
-            if self.definition == Some(definition) {
-                html.markup(" aria-current=\"page\"");
-            }
-            html.markup(">")
-                .markup(definition.menu_label)
-                .markup("</a>");
-        }
-        html.markup("</nav><p>")
-            .text(&self.operator.describe())
-            .markup("</p></header>");
-    }
-
-    fn form(&self, html: &mut HtmlWriter, definition: PageDefinition, id: &'static str) {
-        let Some(field) = definition.search_field else {
-            return;
+        let head = html! {
+            link rel="stylesheet" href="page.css";
+            link rel="icon" href="data:,";
+            script src="page.js" defer {}
         };
-        html.markup("<form role=\"search\" action=\"")
-            .markup(definition.path);
-        html.markup("\"><label for=\"")
-            .markup(id)
-            .markup("\">")
-            .markup(field.label);
-        html.markup("</label><div><input type=\"search\" id=\"")
-            .markup(id);
-        html.markup("\" name=\"")
-            .markup(field.name)
-            .markup("\" value=\"")
-            .untruncated_text(self.text);
-        html.markup("\" autocapitalize=\"off\" autocomplete=\"off\" spellcheck=\"false\" enterkeyhint=\"search\">")
-            .markup("<button>Find</button></div></form>");
-    }
-
-    fn answer(&self, html: &mut HtmlWriter, answer: &PageContent) {
-        if !answer.summary.is_empty() {
-            html.markup("<p class=\"sentence\">")
-                .untruncated_text(&answer.summary)
-                .markup("</p>");
-        }
-        for table in &answer.tables {
-            self.table(html, table);
-        }
-        if !answer.links.is_empty() {
-            html.markup("<ul class=\"links\">");
-            for &(text, ref href) in &answer.links {
-                html.markup("<li><a href=\"")
-                    .untruncated_text(href)
-                    .markup("\">");
-                html.markup(text).markup("</a></li>");
+        let body = html! {
+            a.skip href="#main" { "Skip to the answer" }
+            header {
+                a.home href="./" { (home) }
+                nav aria-label="Questions" {
+                    @for page in QUESTIONS {
+                        @let current = (self.definition == Some(page)).then_some("page");
+                        a href=(page.path) aria-current=[current] { (page.menu_label) }
+                    }
+                }
+                p { (Name.truncate(&self.operator.describe())) }
             }
-            html.markup("</ul>");
-        }
-        if !answer.command.is_empty() {
-            html.markup("<p class=\"command\">The same in a terminal: <code>");
-            html.untruncated_text(&answer.command).markup("</code></p>");
-        }
-    }
-
-    /// Renders a table whose rows turn into cards on narrow screens.
-    fn table(&self, html: &mut HtmlWriter, table: &Table) {
-        html.markup("<section>");
-        if !table.heading.is_empty() {
-            html.markup("<h2>").markup(table.heading).markup("</h2>");
-        }
-        if table.rows.is_empty() {
-            html.markup("<p class=\"none\">")
-                .markup(table.empty_message)
-                .markup("</p></section>");
-            return;
-        }
-        html.markup("<table><thead><tr>");
-        for &column in &table.columns {
-            html.markup("<th scope=\"col\">")
-                .markup(column)
-                .markup("</th>");
-        }
-        html.markup("</tr></thead><tbody>");
-        for row in &table.rows {
-            html.markup("<tr>");
-            for (&column, cell) in table.columns.iter().zip(row) {
-                html.markup("<td data-column=\"").markup(column);
-                html.markup(if cell.needs_attention {
-                    "\" class=\"bad\">"
-                } else {
-                    "\">"
-                });
-                self.cell(html, cell);
-                html.markup("</td>");
-            }
-            html.markup("</tr>");
-        }
-        html.markup("</tbody></table></section>");
-    }
-
-    fn cell(&self, html: &mut HtmlWriter, cell: &Cell) {
-        if let Some(href) = &cell.href {
-            html.markup("<a href=\"")
-                .untruncated_text(href)
-                .markup("\">");
-        }
-        match &cell.content {
-            CellContent::Text(text) => html.markup("<bdi>").long_text(text).markup("</bdi>"),
-            CellContent::Time(time) => {
-                let exact = time.floor_to_second().to_string();
-                html.markup("<time datetime=\"")
-                    .text(&exact)
-                    .markup("\" title=\"")
-                    .text(&exact);
-                html.markup("\">")
-                    .text(&format_relative_time(*time, self.now))
-                    .markup("</time>")
+            main id="main" {
+                @if let Some(problems) = self.operator.server_problems() {
+                    p.trouble role="alert" { (Name.truncate(&problems)) " " code { "mintmark doctor" } }
+                }
+                (self.render_questions())
+                @match self.answer {
+                    Ok(content) => (self.render_content(content)),
+                    Err(failure) => (render_failure(failure)),
+                }
             }
         };
-        if cell.href.is_some() {
-            html.markup("</a>");
+        let document = Document {
+            title: &title,
+            head,
+            body,
+            ..Document::default()
+        };
+        document.render()
+    }
+
+    fn render_questions(&self) -> Markup {
+        html! {
+            @if let Some(page) = self.definition {
+                h1 { (page.title) }
+                (self.render_form(page, "question"))
+            } @else {
+                h1 { "What do you want to know?" }
+                div.questions {
+                    @for page in QUESTIONS.into_iter().filter(|page| page.search_field.is_some()) {
+                        section.card { h2 { (page.title) } (self.render_form(page, page.path)) }
+                    }
+                }
+                h2 { a href=(EXPIRING.path) { (EXPIRING.title) } }
+            }
+        }
+    }
+
+    fn render_form(&self, page: PageDefinition, id: &str) -> Markup {
+        html! {
+            @if let Some(field) = page.search_field {
+                form role="search" action=(page.path) {
+                    label for=(id) { (field.label) }
+                    div {
+                        input type="search" id=(id) name=(field.name) value=(self.text)
+                            autocapitalize="off" autocomplete="off" spellcheck="false" enterkeyhint="search";
+                        button { "Find" }
+                    }
+                }
+            }
+        }
+    }
+
+    fn render_content(&self, content: &PageContent) -> Markup {
+        html! {
+            @if !content.summary.is_empty() { p.sentence { (content.summary) } }
+            @for table in &content.tables { (table.render(self.now, Sentence)) }
+            @if !content.links.is_empty() {
+                ul.links { @for (label, href) in &content.links { li { a href=(href) { (label) } } } }
+            }
+            @if !content.command.is_empty() {
+                p.command { "The same in a terminal: " code { (content.command) } }
+            }
         }
     }
 }
 
-fn render_failure(html: &mut HtmlWriter, failure: &Failure) {
-    html.markup("<div class=\"trouble\" role=\"alert\"><p><strong>")
-        .long_text(failure.message())
-        .markup("</strong></p>");
-    if !failure.reason().is_empty() {
-        html.markup("<p>")
-            .long_text(failure.reason())
-            .markup("</p>");
+fn render_failure(failure: &Failure) -> Markup {
+    html! {
+        div.trouble role="alert" {
+            p { strong { (Sentence.truncate(failure.message())) } }
+            @if !failure.reason().is_empty() { p { (Sentence.truncate(failure.reason())) } }
+            @if let Some(next) = failure.next_step() { p { (Sentence.truncate(next)) } }
+            p.code { (failure.code()) }
+        }
     }
-    if let Some(next) = failure.next_step() {
-        html.markup("<p>").long_text(next).markup("</p>");
-    }
-    html.markup("<p class=\"code\">")
-        .text(failure.code())
-        .markup("</p></div>");
 }
 
 /// Renders the page for unauthenticated browsers.
 pub fn render_access_denied() -> String {
-    let mut html = HtmlWriter::default();
-    html.markup("<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><title>Mintmark</title>")
-        .markup("<p>This page is for the browser of who started it. Open the address that <code>mintmark ui</code> printed in ")
-        .markup("its terminal. If it ended since, start it again.</p></html>\n");
-    html.finish()
+    let body = html! {
+        p {
+            "This page is for the browser of who started it. Open the address that " code { "mintmark ui" }
+            " printed in its terminal. If it ended since, start it again."
+        }
+    };
+    let document = Document {
+        title: "Mintmark",
+        body,
+        ..Document::default()
+    };
+    document.render()
 }
 
 #[cfg(test)]
 mod tests {
+    use mintmark_client::failure::Exit;
+    use mintmark_html::table::{Cell, Table};
+
     use super::*;
     use crate::page_content::page_url;
-    use mintmark_client::failure::Exit;
 
     fn render(text: &str, answer: Result<PageContent, Failure>) -> String {
         let page = Page {

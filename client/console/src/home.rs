@@ -2,10 +2,11 @@
 
 use mintmark_cli_common::expiring::{ExpiringItem, ExpiringItems, list_expiring};
 use mintmark_client::failure::Failure;
+use mintmark_html::table::{Cell, Table};
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
-use super::page_content::{Cell, PageContent, Table};
+use super::page_content::PageContent;
 
 /// Number of expirations shown on the home page and on their own page.
 const HOME_EXPIRING_LIMIT: u32 = 5;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mintmark_cli_common::agent_presence::{fetch_agent_presence, format_node_names};
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
@@ -17,7 +18,7 @@ use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
-use super::page_content::{Cell, PageContent, Table, page_url, short_id};
+use super::page_content::{PageContent, page_url, short_id};
 
 /// Number of entries per page.
 const PAGE_SIZE: i32 = 50;

@@ -5,6 +5,7 @@
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_events::document::LeafDocument;
+use mintmark_html::table::{Cell, Table};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_state::erased::{is_erased, stored_hash};
 use mintmark_tlog::Hash;
@@ -16,7 +17,7 @@ use serde_json::Value;
 use tonic::transport::Channel;
 
 use super::operator::OperatorConnection;
-use super::page_content::{Cell, PageContent, Table, page_url};
+use super::page_content::{PageContent, page_url};
 
 /// Shows all fields of a leaf.
 pub async fn show_leaf(

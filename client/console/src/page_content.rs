@@ -2,73 +2,7 @@
 //!
 //! This is plain data with no markup; `document` escapes and renders it.
 
-use mintmark_identity::clock::Timestamp;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cell {
-    pub content: CellContent,
-    /// Link target.
-    pub href: Option<String>,
-    /// Whether to highlight the cell.
-    pub needs_attention: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CellContent {
-    Text(String),
-    Time(Timestamp),
-}
-
-impl From<String> for Cell {
-    fn from(text: String) -> Self {
-        Self {
-            content: CellContent::Text(text),
-            href: None,
-            needs_attention: false,
-        }
-    }
-}
-
-impl From<&str> for Cell {
-    fn from(text: &str) -> Self {
-        text.to_owned().into()
-    }
-}
-
-impl From<Timestamp> for Cell {
-    fn from(time: Timestamp) -> Self {
-        Self {
-            content: CellContent::Time(time),
-            href: None,
-            needs_attention: false,
-        }
-    }
-}
-
-impl Cell {
-    pub fn with_link(self, href: String) -> Self {
-        let href = Some(href);
-        Self { href, ..self }
-    }
-
-    pub fn needs_attention_if(self, needs_attention: bool) -> Self {
-        Self {
-            needs_attention,
-            ..self
-        }
-    }
-}
-
-/// A section of a page.
-#[derive(Debug)]
-pub struct Table {
-    pub heading: &'static str,
-    /// Empty for a list of names and values.
-    pub columns: Vec<&'static str>,
-    pub rows: Vec<Vec<Cell>>,
-    /// Text shown if there are no rows.
-    pub empty_message: &'static str,
-}
+use mintmark_html::table::Table;
 
 /// The content of a page before rendering.
 #[derive(Debug, Default)]

@@ -3,11 +3,12 @@
 use mintmark_cli_common::explain::{ExplainSubject, Explanation, RegisteredEntry, explain};
 use mintmark_cli_common::selector_typos;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_html::table::{Cell, Table};
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 use super::operator::OperatorConnection;
-use super::page_content::{Cell, PageContent, Table, page_url, short_id};
+use super::page_content::{PageContent, page_url, short_id};
 
 /// Maximum number of rows per table.
 const ROWS_MAX: usize = 50;
@@ -116,13 +117,11 @@ fn tables(found: &Explanation) -> Vec<Table> {
         .map(|one| vec![Cell::from(one.as_str())]);
     let gets = found.matches.iter().map(|one| {
         let state = match (&one.withheld, one.problem.as_str(), &one.svid_not_after) {
-            (Some(why), _, _) => Cell::from(why.as_str()).needs_attention_if(true),
+            (Some(why), _, _) => Cell::bad(why),
             (None, "", Some(until)) => Cell::from(format!("SVID until {until}")),
             (None, "", None) if one.issued_on_first_use => Cell::from("SVID issued on first use"),
-            (None, "", None) => Cell::from("no SVID yet").needs_attention_if(true),
-            (None, problem, _) => {
-                Cell::from(format!("no SVID: {problem}")).needs_attention_if(true)
-            }
+            (None, "", None) => Cell::bad("no SVID yet"),
+            (None, problem, _) => Cell::bad(&format!("no SVID: {problem}")),
         };
         vec![identity(&one.spiffe_id), state]
     });

@@ -10,8 +10,9 @@ use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
-use http::{HeaderValue, StatusCode, header};
+use http::{StatusCode, header};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_html::{BASE_STYLE, SECURITY_HEADERS};
 use serde::Deserialize;
 use tonic::transport::Channel;
 
@@ -51,7 +52,10 @@ pub fn console_router(access: UiAuthenticator, connection: OperatorConnection) -
         .route(&at(""), get(show_home))
         .route(&at("{page}"), get(show_page))
         .route(&at("proof"), get(save_proof))
-        .route(&at("page.css"), get(move || async move { (style, STYLE) }))
+        .route(
+            &at("page.css"),
+            get(move || async move { (style, [BASE_STYLE, STYLE].concat()) }),
+        )
         .route(&at("page.js"), get(move || async move { (script, SCRIPT) }))
         .fallback(|| async { missing_page() })
         .layer(middleware::from_fn_with_state(Arc::clone(&state), let_in))
@@ -61,7 +65,7 @@ pub fn console_router(access: UiAuthenticator, connection: OperatorConnection) -
 /// Middleware that requires the session cookie, or exchanges a login key for it.
 async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> Response {
     let headers = request.headers();
-    let mut response = if !has_loopback_host(headers) {
+    let response = if !has_loopback_host(headers) {
         let text = "Open this page by the address that `mintmark ui` printed.\n";
         (StatusCode::MISDIRECTED_REQUEST, text).into_response()
     } else if page.access.has_valid_cookie(headers) {
@@ -69,18 +73,8 @@ async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> R
     } else {
         exchange_key_for_cookie(&page.access, &request)
     };
-    for (name, value) in [
-        (header::CACHE_CONTROL, "no-store"),
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::X_FRAME_OPTIONS, "DENY"),
-        (header::REFERRER_POLICY, "no-referrer"),
-        (header::CONTENT_SECURITY_POLICY, CSP),
-    ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
-    }
-    response
+    let policy = [(header::CONTENT_SECURITY_POLICY, CSP)];
+    (SECURITY_HEADERS, policy, response).into_response()
 }
 
 fn exchange_key_for_cookie(access: &UiAuthenticator, request: &Request) -> Response {

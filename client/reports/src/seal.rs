@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 /// How a proof is embedded in a file format.
 #[derive(Debug, Clone, Copy)]
 pub struct ProofEmbedding {
-    /// The end of the document, which follows the proof.
+    /// The end of the unsealed document, which `after` replaces.
     end: &'static str,
     before: &'static str,
     after: &'static str,
@@ -25,7 +25,7 @@ pub const JSON: ProofEmbedding = ProofEmbedding {
 };
 
 pub const HTML: ProofEmbedding = ProofEmbedding {
-    end: "</body>\n</html>",
+    end: "</body></html>",
     before: "<script type=\"application/json\" id=\"proof\">",
     after: "</script>\n</body>\n</html>",
 };
