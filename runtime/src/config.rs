@@ -21,8 +21,12 @@ use crate::disk::Disk;
 mod suggest;
 mod unknown_keys;
 
-pub use self::suggest::closest_word;
 pub use mintmark_identity::duration::DurationText;
+
+pub use self::suggest::closest_word;
+
+/// The directory in which systemd provides service credentials.
+pub const SYSTEMD_CREDENTIALS_DIRECTORY: &str = "/run/credentials";
 
 /// Maximum size of a configuration file, far above anything written by hand.
 const FILE_LEN_MAX: usize = 1024 * 1024;

@@ -54,6 +54,7 @@ mod open_calls;
 mod preface;
 mod request_body;
 mod response_body;
+pub mod status;
 
 pub use self::channel::{ChannelOptions, DialTarget, NewTlsConnection, create_channel};
 pub use self::introspection::{ReflectionError, ServiceHealth, with_health, with_reflection};

@@ -19,8 +19,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mintmark_governance::testing::TokenSigner;
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::testing::TokenSigner;
 use serde_json::{Value, json};
 
 use crate::drain::{DrainTrigger, drain};

@@ -1,11 +1,9 @@
-//! Tracks the failures of this server's background jobs, which `health` reports.
+//! Tracks the failures of a server's background jobs, for its status.
 //!
 //! A failure is reported until its job next succeeds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use mintmark_proto::mintmark::cluster::v1::{OtherPart, Trouble};
 
 /// A background job that can fail. `mintmark doctor` recognizes each by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,58 +39,37 @@ impl ServerJob {
 
 /// The current job failures. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub struct JobFailures(Arc<Mutex<NoticedProblems>>);
-
-#[derive(Debug, Default)]
-struct NoticedProblems {
-    /// The failing jobs and their errors.
-    failures: BTreeMap<ServerJob, String>,
-    servers_in_other_epochs: Vec<OtherPart>,
-}
+pub struct JobFailures(Arc<Mutex<BTreeMap<ServerJob, String>>>);
 
 impl JobFailures {
+    /// Records that a job failed, replacing any earlier reason.
     pub fn record_failure(&self, job: ServerJob, reason: impl Into<String>) {
-        self.lock().failures.insert(job, reason.into());
+        self.lock().insert(job, reason.into());
     }
 
     /// Clears a failure because the job succeeded or no longer runs on this server.
     pub fn clear_failure(&self, job: ServerJob) {
-        self.lock().failures.remove(&job);
+        self.lock().remove(&job);
     }
 
-    /// Lists the failing jobs.
+    /// Lists the failing jobs, each with a description of its failure.
     #[must_use]
-    pub fn list(&self) -> Vec<Trouble> {
-        let noticed = self.lock();
-        let told = noticed.failures.iter().map(|(job, why)| Trouble {
-            id: job.id().to_owned(),
-            what: match job {
-                ServerJob::Backup => format!("the last automatic backup failed: {why}"),
-                _ => why.clone(),
-            },
-        });
-        told.collect()
+    pub fn list(&self) -> Vec<(ServerJob, String)> {
+        let describe = |(&job, reason): (&ServerJob, &String)| match job {
+            ServerJob::Backup => (job, format!("the last automatic backup failed: {reason}")),
+            _ => (job, reason.clone()),
+        };
+        self.lock().iter().map(describe).collect()
     }
 
     /// Returns the error of the last scheduled backup, or an empty string if it succeeded.
     #[must_use]
     pub fn backup_problem(&self) -> String {
-        let why = self.lock().failures.get(&ServerJob::Backup).cloned();
+        let why = self.lock().get(&ServerJob::Backup).cloned();
         why.unwrap_or_default()
     }
 
-    /// Returns the servers of this cluster that are running in another epoch.
-    #[must_use]
-    pub fn servers_in_other_epochs(&self) -> Vec<OtherPart> {
-        self.lock().servers_in_other_epochs.clone()
-    }
-
-    /// Replaces the list of servers in other epochs, and returns the previous one.
-    pub fn set_servers_in_other_epochs(&self, servers: Vec<OtherPart>) -> Vec<OtherPart> {
-        std::mem::replace(&mut self.lock().servers_in_other_epochs, servers)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, NoticedProblems> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ServerJob, String>> {
         // No critical section can leave the data inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -103,29 +80,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_in_trouble_until_it_succeeds() {
-        let troubles = JobFailures::default();
-        troubles.record_failure(ServerJob::Upstream, "refused");
-        troubles.record_failure(ServerJob::Upstream, "no route");
-        troubles.record_failure(ServerJob::UpstreamExpiryCheck, "an hour is left");
-        let told = |troubles: &JobFailures| -> Vec<String> {
-            let told = troubles.list().into_iter();
-            told.map(|one| format!("{}: {}", one.id, one.what))
+    fn a_job_is_reported_until_it_succeeds() {
+        let failures = JobFailures::default();
+        failures.record_failure(ServerJob::Upstream, "refused");
+        failures.record_failure(ServerJob::Upstream, "no route");
+        failures.record_failure(ServerJob::UpstreamExpiryCheck, "an hour is left");
+        let listed = |failures: &JobFailures| -> Vec<String> {
+            let listed = failures.list().into_iter();
+            listed
+                .map(|(job, what)| format!("{}: {what}", job.id()))
                 .collect()
         };
         assert_eq!(
-            told(&troubles),
+            listed(&failures),
             ["upstream: no route", "upstream-ends: an hour is left"]
         );
-        troubles.clear_failure(ServerJob::UpstreamExpiryCheck);
-        troubles.record_failure(ServerJob::Backup, "/backups: no room");
+        failures.clear_failure(ServerJob::UpstreamExpiryCheck);
+        failures.record_failure(ServerJob::Backup, "/backups: no room");
         assert_eq!(
-            told(&troubles),
+            listed(&failures),
             [
                 "upstream: no route",
                 "backup: the last automatic backup failed: /backups: no room"
             ]
         );
-        assert_eq!(troubles.backup_problem(), "/backups: no room");
+        assert_eq!(failures.backup_problem(), "/backups: no room");
     }
 }

@@ -1,0 +1,113 @@
+//! Request metadata and limits that servers and their clients share.
+
+use std::path::Path;
+
+use sha2::{Digest as _, Sha256};
+#[cfg(feature = "services")]
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+/// The idempotency key of a mutating request, 32 hexadecimal digits.
+pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
+/// The consistency level of a read: `local` (the default) or `linearizable`.
+pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
+/// The UTF-8 reason that approvers are shown.
+pub const REASON_HEADER: &str = "mintmark-reason-bin";
+/// Executes an action immediately, subject to later confirmation. The reason justifies it.
+pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
+/// Asks `GetStatus` to probe whether a write commits. Older releases ignore it.
+pub const PROBE_COMMIT_HEADER: &str = "mintmark-probe-commit";
+/// The [`EntryOrigin`] of newly created entries.
+pub const ORIGIN_HEADER: &str = "mintmark-entry-origin";
+
+/// The `domain` of the `ErrorInfo` that carries an error code.
+pub const ERROR_DOMAIN: &str = "mintmark";
+/// Maximum number of voters. More would only slow the log down.
+pub const VOTERS_MAX: usize = 5;
+/// Default port of the server API, the same as SPIRE's.
+pub const DEFAULT_API_PORT: u16 = 8081;
+/// Maximum length of the source of an import, in bytes.
+pub const IMPORT_SOURCE_MAX: usize = 256;
+/// Maximum number of agents in one query.
+pub const AGENTS_PER_QUERY_MAX: usize = 500;
+
+/// Declares that a request relays another system's data. It only reduces the caller's rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Import {
+    /// Names the server that the data comes from; empty for files.
+    pub source: String,
+    /// Whether imported entries may lead to roles and secrets.
+    pub allow_roles: bool,
+}
+
+#[cfg(feature = "services")]
+impl Import {
+    const SOURCE_HEADER: &str = "mintmark-import-source-bin";
+    const ALLOW_ROLES_HEADER: &str = "mintmark-import-allow-roles";
+
+    /// Returns `None` for an ordinary request. An unusable source counts as empty, so the limits still apply.
+    #[must_use]
+    pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
+        let source = metadata.get_bin(Self::SOURCE_HEADER)?.to_bytes().ok();
+        let source = source.filter(|bytes| bytes.len() <= IMPORT_SOURCE_MAX);
+        let source = source.and_then(|bytes| String::from_utf8(bytes.to_vec()).ok());
+        Some(Self {
+            source: source.unwrap_or_default(),
+            allow_roles: metadata.contains_key(Self::ALLOW_ROLES_HEADER),
+        })
+    }
+
+    /// Marks a request as part of this import.
+    pub fn add_to(&self, metadata: &mut MetadataMap) {
+        let source = MetadataValue::from_bytes(self.source.as_bytes());
+        metadata.insert_bin(Self::SOURCE_HEADER, source);
+        if self.allow_roles {
+            metadata.insert(Self::ALLOW_ROLES_HEADER, MetadataValue::from_static("yes"));
+        }
+    }
+}
+
+/// Length of an origin in bytes, kept small for short IDs. A collision only matters if both files contain the same
+/// SPIFFE ID.
+const ORIGIN_LENGTH: usize = 4;
+
+/// The hashed name of the file or directory that an entry came from, by which `mintmark entry apply` recognizes its own
+/// entries.
+///
+/// The origin is a prefix of the entry ID, which is immutable and shown by every client. The server generates the ID,
+/// so this also works for callers that may not choose IDs, and reveals nothing about other entries' IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EntryOrigin([u8; ORIGIN_LENGTH]);
+
+impl EntryOrigin {
+    /// Derives the origin from the last component of `path`. Parent directories differ between hosts and are ignored.
+    #[must_use]
+    pub fn from_path(path: &Path) -> Self {
+        let name = path.file_name().unwrap_or(path.as_os_str());
+        let hash = Sha256::digest(name.as_encoded_bytes());
+        let mut origin = [0; ORIGIN_LENGTH];
+        for (to, from) in origin.iter_mut().zip(hash) {
+            *to = from;
+        }
+        Self(origin)
+    }
+
+    /// Parses the value of [`ORIGIN_HEADER`], 8 hexadecimal digits.
+    #[must_use]
+    pub fn from_hex(digits: &[u8]) -> Option<Self> {
+        let mut origin = [0; ORIGIN_LENGTH];
+        hex::decode_to_slice(digits, &mut origin).ok()?;
+        Some(Self(origin))
+    }
+
+    /// Encodes the origin for request metadata.
+    #[must_use]
+    pub fn to_hex(self) -> String {
+        hex::encode(self.0)
+    }
+
+    /// Returns the ID prefix of entries with this origin.
+    #[must_use]
+    pub fn entry_id_prefix(self) -> String {
+        format!("file-{}-", self.to_hex())
+    }
+}
