@@ -7,29 +7,26 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::TypedValueParser as _;
+use mintmark_proto::header::Import;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use tonic::transport::Channel;
 
 use crate::approval_args::ApprovalArgs;
-use crate::command::dev::endpoints::Endpoints;
-use crate::command::dev::existing_cluster::ExistingDevCluster;
+use crate::dev_endpoints::{ENDPOINTS_FILE, Endpoints, SPEC_FILE, start_command};
 use crate::failover::{HEALTH_CHECK_TIMEOUT, StaggeredProbes, is_frozen};
 use crate::failure::{Exit, Failure};
 use crate::installation::{
     DEFAULT_AGENT_SOCKET, DEFAULT_SERVER_SOCKET, DEFAULT_WORKLOAD_SOCKET, Installation,
 };
-use crate::output::print_note;
-use crate::remote::RemoteCluster;
+use crate::notice::print_note;
 
 /// The admin socket of an installed server, and its default location if the configuration sets none.
 const SERVER_SOCKETS: [&str; 2] = [
     DEFAULT_SERVER_SOCKET,
     "/var/lib/mintmark/data/private/admin.sock",
 ];
-/// The file in which `mintmark dev` records its endpoints.
-const ENDPOINTS: &str = "endpoints.json";
 /// Delay before a command prints a waiting notice.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Deadline of one CLI request.
@@ -42,7 +39,7 @@ pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub struct ConnectArgs {
     /// Set by `mintmark import`, whose changes the servers apply with limited rights.
     #[arg(skip)]
-    pub import: Option<ca_server::request::import::Import>,
+    pub import: Option<Import>,
     /// Directory that `mintmark dev --dir DIR` or `mintmark init --dir DIR` made.
     #[arg(
         long = "mintmark-dir",
@@ -128,8 +125,8 @@ impl ConnectArgs {
         let Some(directory) = given(self.directory.as_ref()) else {
             return Ok(None);
         };
-        let path = directory.join(ENDPOINTS);
-        let failed = |e: &dyn std::error::Error| not_described(directory, &path, e, host);
+        let path = directory.join(ENDPOINTS_FILE);
+        let failed = |e: &dyn std::error::Error| missing_endpoints_error(directory, &path, e, host);
         let bytes = host.disk.read(&path).map_err(|e| failed(&e))?;
         serde_json::from_slice(&bytes)
             .map(Some)
@@ -147,13 +144,9 @@ impl ConnectArgs {
         named.iter().any(|path| given(path.as_ref()).is_some())
     }
 
-    /// Connects to a remote server with an X.509-SVID, or to a local one through its admin socket. Among several
-    /// servers, the first that responds is used.
-    pub async fn connect_server(&self, host: &Host) -> Result<Channel, Failure> {
-        if let Some(remote) = RemoteCluster::from_args_or_context(self, host)? {
-            return Box::pin(remote.connect(self, host)).await;
-        }
-        self.check_no_id_for_this_machine()?;
+    /// Connects to the admin socket of the first local server that responds.
+    pub(crate) async fn connect_local_server(&self, host: &Host) -> Result<Channel, Failure> {
+        self.reject_id_for_local_server()?;
         let sockets = if let Some(socket) = given(self.server_socket.as_ref()) {
             vec![socket.clone()]
         } else if let Some(installed) = self.installation(host) {
@@ -164,13 +157,13 @@ impl ConnectArgs {
         } else {
             SERVER_SOCKETS.map(PathBuf::from).to_vec()
         };
-        self.first_that_answers(host, &sockets, "a ca-server", "--server-socket")
+        self.connect_first_socket(host, &sockets, "a ca-server", "--server-socket")
             .await
     }
 
     /// Rejects a SPIFFE ID in `--identity` for a local server. The user probably meant it as a filter, and would
     /// mistake the unfiltered output for the result.
-    fn check_no_id_for_this_machine(&self) -> Result<(), Failure> {
+    fn reject_id_for_local_server(&self) -> Result<(), Failure> {
         let id = self.identity.as_ref().and_then(|given| given.to_str());
         match id.filter(|id| self.is_identity_from_flag && id.starts_with("spiffe://")) {
             None => Ok(()),
@@ -194,13 +187,13 @@ impl ConnectArgs {
         } else {
             DEFAULT_AGENT_SOCKET.into()
         };
-        self.first_that_answers(host, &[socket], "the node agent", "--agent-socket")
+        self.connect_first_socket(host, &[socket], "the node agent", "--agent-socket")
             .await
     }
 
     pub fn workload_api_address(&self, host: &Host) -> Result<String, Failure> {
         if let Some(address) = self.workload_socket.as_ref().filter(|one| !one.is_empty()) {
-            self.warn_of_other_cluster(address, host);
+            self.warn_of_mixed_clusters(address, host);
             return Ok(address.clone());
         }
         if let Some(installed) = self.installation(host) {
@@ -213,14 +206,17 @@ impl ConnectArgs {
     }
 
     /// Warns if the environment mixes two development clusters, which would split commands between them.
-    fn warn_of_other_cluster(&self, address: &str, host: &Host) {
+    fn warn_of_mixed_clusters(&self, address: &str, host: &Host) {
         let socket = Path::new(address.trim_start_matches("unix://"));
         // The layout that `mintmark dev` uses.
         let other = socket.parent().and_then(Path::parent);
         let own = given(self.directory.as_ref()).and_then(|own| std::path::absolute(own).ok());
         if let (Some(other), Some(own)) = (other, own)
             && *other != own
-            && host.disk.exists(&other.join(ENDPOINTS)).unwrap_or(false)
+            && host
+                .disk
+                .exists(&other.join(ENDPOINTS_FILE))
+                .unwrap_or(false)
         {
             print_note(&format!(
                 "warning: MINTMARK_DIR is {}, but the Workload API is that of the cluster in {}",
@@ -230,7 +226,7 @@ impl ConnectArgs {
         }
     }
 
-    async fn first_that_answers(
+    async fn connect_first_socket(
         &self,
         host: &Host,
         sockets: &[PathBuf],
@@ -315,19 +311,21 @@ fn unreachable_advice(flag: &str, error: Option<ErrorKind>) -> String {
 }
 
 /// Returns the error for a directory without a usable endpoints file.
-fn not_described(
+fn missing_endpoints_error(
     directory: &Path,
     path: &Path,
     cause: &dyn std::error::Error,
     host: &Host,
 ) -> Failure {
     let failed = |what| Failure::new("MM-3020", Exit::Unavailable, what);
-    if let Some(site) = ExistingDevCluster::find(directory, host) {
+    if let Ok(root) = std::path::absolute(directory)
+        && host.disk.exists(&root.join(SPEC_FILE)).unwrap_or(false)
+    {
         let what = format!(
             "the development cluster in {} does not run",
             directory.display()
         );
-        return failed(what).with_next_step(format!("start it: {}", site.start_command()));
+        return failed(what).with_next_step(format!("start it: {}", start_command(&root)));
     }
     let what = format!("{} does not describe a development cluster", path.display());
     let failure = match stray_line_end(directory) {
@@ -445,7 +443,7 @@ mod tests {
                 is_identity_from_flag,
                 ..ConnectArgs::default()
             };
-            args.check_no_id_for_this_machine()
+            args.reject_id_for_local_server()
         };
         let refused = check("spiffe://demo.test/orders", true).unwrap_err();
         assert!(refused.exit() == Exit::Usage);

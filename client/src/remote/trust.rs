@@ -11,11 +11,11 @@ use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::tls::unverified_client::unverified_client_config;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::statement::{self, StatementError, VerifiedStatement};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::grpc::{DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
-use node_agent::statement::{self, StatementError, VerifiedStatement};
 use tonic::transport::Channel;
 
 use super::contexts::{ContextName, Contexts, SavedTrust};
@@ -26,6 +26,15 @@ use crate::failure::{Exit, Failure};
 
 /// How long a bundle is cached, which bounds how long a revoked authority remains trusted.
 const BUNDLE_CACHE_TTL: Duration = Duration::from_secs(5 * 60);
+
+/// Parses a pin from 64 hexadecimal digits.
+pub fn parse_pin(text: &str) -> Result<TrustDomainKeyPin, String> {
+    let mut pin = [0; 32];
+    let decoded = hex::decode_to_slice(text, &mut pin);
+    decoded
+        .map(|()| pin)
+        .map_err(|_| "it is not 64 hexadecimal digits".to_owned())
+}
 
 /// The servers to query, and the pin that verifies their responses.
 pub struct BundleStatementRequest<'a> {
@@ -53,7 +62,7 @@ impl BundleStatementRequest<'_> {
                 Err(StatementError::NoAnswer(status)) => {
                     silent.push((
                         server,
-                        node_agent::grpc_status::describe_with_causes(&status),
+                        mintmark_runtime::grpc::status::describe_with_causes(&status),
                     ));
                 }
                 Err(error) => refused = Some((server, describe_with_causes(&error))),

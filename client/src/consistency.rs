@@ -3,9 +3,9 @@
 //! By default a read sees every write acknowledged before it started, on any server, or fails and suggests
 //! `--consistency local`. Possibly stale results are returned only on request.
 
-use ca_server::api::consistency::CONSISTENCY_HEADER;
-use ca_server::code;
 use clap::{Args, ValueEnum};
+use mintmark_proto::code;
+use mintmark_proto::header::CONSISTENCY_HEADER;
 use serde::Serialize;
 use tonic::Request;
 use tonic::metadata::MetadataValue;

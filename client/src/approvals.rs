@@ -1,13 +1,13 @@
 //! RPCs that may require another operator's approval.
 //!
 //! The command waits for the approval, repeats its call and then continues normally. The request outlives the command,
-//! so the user is shown how to have it approved and how to withdraw it. Approving is in `command/request.rs`.
+//! so the user is shown how to have it approved and how to withdraw it.
 
 use std::time::Duration;
 
-use ca_server::api::IDEMPOTENCY_HEADER;
-use ca_server::code;
+use mintmark_proto::code;
 use mintmark_proto::google::rpc;
+use mintmark_proto::header::IDEMPOTENCY_HEADER;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
@@ -17,9 +17,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::context::Context;
+use crate::context::ClientContext;
 use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use crate::notice::print_note;
 use crate::time_format::format_unix_millis;
 
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const FAILURES_MAX: u32 = 60;
 
 /// Sends a request, and waits for approval if it needs one.
 pub async fn send_with_approval<Q: Clone, A>(
-    context: &Context,
+    context: &ClientContext,
     operation: &str,
     message: Q,
     call: impl AsyncFnMut(Request<Q>) -> Result<Response<A>, Status>,
@@ -40,7 +40,7 @@ pub async fn send_with_approval<Q: Clone, A>(
 /// Like `send_with_approval`, but also returns whether it was approved. If so, the action completed before the response
 /// was built.
 pub async fn send_with_approval_status<Q: Clone, A>(
-    context: &Context,
+    context: &ClientContext,
     operation: &str,
     message: Q,
     mut call: impl AsyncFnMut(Request<Q>) -> Result<Response<A>, Status>,
@@ -85,13 +85,18 @@ fn needed_approval(status: &Status) -> Option<String> {
 }
 
 /// Connects to the approvals service of the server selected by the flags.
-pub async fn connect_approvals(context: &Context) -> Result<ApprovalsClient<Channel>, Failure> {
+pub async fn connect_approvals(
+    context: &ClientContext,
+) -> Result<ApprovalsClient<Channel>, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     Ok(ApprovalsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
 /// Fetches a request together with the other inputs to its hash.
-pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequestResponse, Failure> {
+pub async fn get_request(
+    id: &str,
+    context: &ClientContext,
+) -> Result<wire::GetRequestResponse, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_request(wire::GetRequestRequest { id: id.to_owned() });
     let found = send_request("read the request", asked).await;
@@ -104,7 +109,10 @@ pub async fn get_request(id: &str, context: &Context) -> Result<wire::GetRequest
 }
 
 /// Waits until a request is no longer open, whatever the outcome.
-pub async fn wait_for_approval(id: &str, context: &Context) -> Result<ActionRequest, Failure> {
+pub async fn wait_for_approval(
+    id: &str,
+    context: &ClientContext,
+) -> Result<ActionRequest, Failure> {
     let (mut failures, mut told) = (0, None);
     loop {
         match get_request(id, context).await {
@@ -162,26 +170,32 @@ fn invitation(request: &ActionRequest) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ca_server::request::error::ApiError;
-    use mintmark_identity::clock::Timestamp;
-
     use super::*;
 
     #[test]
     fn a_call_that_needs_an_approval_says_which_request_it_became() {
         let id = "07".repeat(16);
-        let needed = ApiError::ApprovalNeeded {
-            request: id.clone(),
-            until: Timestamp::from_unix_secs(0),
-            due: None,
+        let status = |code: code::Code| {
+            let info = rpc::ErrorInfo {
+                reason: code.to_string(),
+                metadata: [("request".to_owned(), id.clone())].into(),
+                ..rpc::ErrorInfo::default()
+            };
+            let details = rpc::Status {
+                details: vec![mintmark_proto::any::to_any(&info)],
+                ..rpc::Status::default()
+            };
+            let details = details.encode_to_vec().into();
+            Status::with_details(tonic::Code::FailedPrecondition, "", details)
         };
-        assert_eq!(needed_approval(&needed.into()), Some(id));
-        assert_eq!(needed_approval(&ApiError::StaleState.into()), None);
+        let pending = status(code::APPROVAL_NEEDED);
+        assert_eq!(needed_approval(&pending), Some(id.clone()));
+        assert_eq!(needed_approval(&status(code::STALE)), None);
         assert_eq!(needed_approval(&Status::internal("no details")), None);
     }
 
     #[test]
-    fn whoever_waits_hears_how_many_have_to_approve() {
+    fn the_requester_is_told_how_many_approvals_are_needed() {
         for (approvals_needed, who) in [(1, "Somebody else has"), (2, "2 other people have")] {
             let request = ActionRequest {
                 approvals_needed,

@@ -1,7 +1,7 @@
 //! The global flags `--reason` and `--emergency`.
 
-use ca_server::request::approval::{EMERGENCY_HEADER, REASON_HEADER};
 use clap::Args;
+use mintmark_proto::header::{EMERGENCY_HEADER, REASON_HEADER};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 

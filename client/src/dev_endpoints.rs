@@ -1,8 +1,20 @@
 //! `DIR/endpoints.json`, through which scripts and `mintmark` commands discover a development cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+use crate::shell::quote_path;
+
+/// The file that holds the [`Endpoints`] while the cluster is running.
+pub const ENDPOINTS_FILE: &str = "endpoints.json";
+/// The file that describes the cluster, whether it is running or not.
+pub const SPEC_FILE: &str = "dev.json";
+
+/// Returns the command that starts the development cluster in a directory.
+pub fn start_command(directory: &Path) -> String {
+    format!("mintmark dev --dir {}", quote_path(directory))
+}
 
 /// The addresses and paths of a cluster. Fields may be added but never renamed.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -1,8 +1,7 @@
 //! The sign-in session: an SVID valid for an hour, and the credentials to renew it.
 //!
 //! The session is stored in one private file per context, so the key and certificate are replaced atomically. Only one
-//! command at a time contacts the provider, because many providers issue single-use refresh tokens. Signing in is in
-//! `command/login.rs`.
+//! command at a time contacts the provider, because many providers issue single-use refresh tokens.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,9 +25,9 @@ use super::openid::{TokenError, request_tokens};
 use super::trust::load_or_fetch_trust;
 use super::{NamedContext, RemoteCluster, no_context_error};
 use crate::connect::send_request;
-use crate::context::Context;
+use crate::context::ClientContext;
 use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use crate::notice::print_note;
 
 const FILE: &str = "session.json";
 const LOCK: &str = "session.lock";
@@ -319,7 +318,7 @@ async fn lock(path: PathBuf, waits: u32, host: &Host) -> Result<Box<dyn DiskLock
 }
 
 /// Returns the signed-in identity for the target cluster.
-pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> {
+pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let named = remote.and_then(|remote| remote.cluster);
     let named = named.ok_or_else(|| {
@@ -338,7 +337,7 @@ pub fn signed_in_identity(context: &Context) -> Result<ClientIdentity, Failure> 
 /// but the list of authorities is public.
 pub async fn is_session_signed_by_revoked_authority(
     authority_id: &str,
-    context: &Context,
+    context: &ClientContext,
 ) -> Result<bool, Failure> {
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let remote = remote.ok_or_else(no_context_error)?;

@@ -14,18 +14,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ca_server::config::checked::DEFAULT_API_PORT;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::tls::{
     Authorizer, ClusterAuthoritiesPolicy, mtls_client_config, tls_client_config,
 };
+use mintmark_proto::header::DEFAULT_API_PORT;
+use mintmark_runtime::grpc::status::{
+    describe_with_causes, is_certificate_rejected, is_server_unverified,
+};
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
-use node_agent::grpc_status::{
-    describe_with_causes, is_certificate_rejected, is_server_unverified,
-};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -36,6 +36,17 @@ use crate::connect::{ConnectArgs, channel_options, parse_address_flag};
 use crate::failover::{StaggeredProbes, is_serving};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
+
+impl ConnectArgs {
+    /// Connects to a remote server with an X.509-SVID, or to a local one through its admin socket. Among several
+    /// servers, the first that responds is used.
+    pub async fn connect_server(&self, host: &Host) -> Result<Channel, Failure> {
+        match RemoteCluster::from_args_or_context(self, host)? {
+            Some(remote) => Box::pin(remote.connect(self, host)).await,
+            None => self.connect_local_server(host).await,
+        }
+    }
+}
 
 /// A context and its name.
 pub struct NamedContext {

@@ -4,10 +4,9 @@
 
 use std::io::{self, Read as _};
 
+use mintmark_client::notice::print_note;
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
-
-use crate::output::print_note;
 
 /// Ctrl-C and Ctrl-D.
 const CANCEL_KEYS: [u8; 2] = [3, 4];

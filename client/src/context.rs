@@ -1,4 +1,4 @@
-//! The context shared by all commands: the host, the output and the connection settings.
+//! The host and connection settings of a client, and file access that reports a [`Failure`].
 
 use std::borrow::Cow;
 use std::io::{BufReader, Read};
@@ -12,18 +12,16 @@ use mintmark_runtime::host::Host;
 
 use crate::connect::ConnectArgs;
 use crate::failure::{Exit, Failure, write_error};
-use crate::output::Output;
 
-/// The environment in which a command runs.
+/// The environment in which a client runs.
 #[derive(Clone)]
-pub struct Context {
+pub struct ClientContext {
     pub host: Host,
-    pub output: Output,
     /// Flags for connecting to the server and the agent.
     pub args: ConnectArgs,
 }
 
-impl Context {
+impl ClientContext {
     /// Returns the current time, for displaying ages and expiries.
     pub fn now(&self) -> Timestamp {
         self.host.clock.now()

@@ -1,0 +1,31 @@
+//! The context of a command.
+
+use std::ops::Deref;
+
+use mintmark_client::connect::ConnectArgs;
+use mintmark_client::context::ClientContext;
+use mintmark_runtime::host::Host;
+
+use crate::output::Output;
+
+/// A [`ClientContext`] with an output. It dereferences to the former, which is all that the client libraries need.
+#[derive(Clone)]
+pub struct Context {
+    pub client: ClientContext,
+    pub output: Output,
+}
+
+impl Context {
+    pub fn new(host: Host, output: Output, args: ConnectArgs) -> Self {
+        let client = ClientContext { host, args };
+        Self { client, output }
+    }
+}
+
+impl Deref for Context {
+    type Target = ClientContext;
+
+    fn deref(&self) -> &ClientContext {
+        &self.client
+    }
+}
