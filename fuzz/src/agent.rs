@@ -7,7 +7,8 @@
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1::{Bundle, GetStatementResponse, Statement, Update};
-use node_agent::fuzzing::{parse_update, verify_trust_statement};
+use mintmark_proto::statement::verify_statement_response;
+use node_agent::fuzzing::parse_update;
 use prost::Message;
 
 /// The question that the seeds answer.
@@ -25,12 +26,12 @@ pub fn statement(data: &[u8]) {
     let Ok(response) = GetStatementResponse::decode(data) else {
         return;
     };
-    let pinned = match verify_trust_statement(&signed, NONCE, &domain, None, (0, 0)) {
+    let pinned = match verify_statement_response(&signed, NONCE, &domain, None, (0, 0)) {
         Ok(verified) => verified.pin,
         Err(error) => panic!("the seed is good: {error}"),
     };
     for pin in [Some(pinned), None] {
-        if let Ok(verified) = verify_trust_statement(&response, NONCE, &domain, pin, (0, 0)) {
+        if let Ok(verified) = verify_statement_response(&response, NONCE, &domain, pin, (0, 0)) {
             assert_eq!(verified.pin, pinned, "nobody else has signed anything");
             assert_eq!(response.statement, signed.statement);
             assert_eq!(verified.trust.bundle().trust_domain, domain);
@@ -38,8 +39,10 @@ pub fn statement(data: &[u8]) {
     }
     let newer = Statement::decode(signed.statement.as_slice());
     let newer = newer.map_or((0, 0), |seen| (seen.epoch, seen.sequence + 1));
-    assert!(verify_trust_statement(&response, NONCE, &domain, Some(pinned), newer).is_err());
-    assert!(verify_trust_statement(&response, b"another", &domain, Some(pinned), (0, 0)).is_err());
+    assert!(verify_statement_response(&response, NONCE, &domain, Some(pinned), newer).is_err());
+    assert!(
+        verify_statement_response(&response, b"another", &domain, Some(pinned), (0, 0)).is_err()
+    );
 }
 
 /// Whatever is not understood of an update takes away, and never gives: each entry is either valid in this

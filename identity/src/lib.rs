@@ -34,4 +34,5 @@ pub mod text;
 pub mod tls;
 pub mod trust_domain;
 pub mod validity;
+pub mod workload_selectors;
 pub mod x509pop;

@@ -2,9 +2,9 @@
 //!
 //! Codes are never reused. A test checks that each is documented in `docs/errors.md`.
 
-use mintmark_runtime::codes;
+use mintmark_proto::codes;
 
-pub use mintmark_runtime::code::Code;
+pub use mintmark_proto::code::Code;
 
 codes! {
     /// The request lacks the metadata `workload.spiffe.io: true`, or `broker.spiffe.io: true` from a broker.
@@ -87,5 +87,12 @@ mod tests {
             .map(|code| code.to_string().trim_start_matches("MM-2").to_owned())
             .collect();
         assert_eq!(documented, ours);
+    }
+
+    #[test]
+    fn statement_errors_use_the_codes_of_this_list() {
+        use mintmark_proto::statement;
+        assert_eq!(statement::NO_TRUST_ANCHOR, NO_TRUST_ANCHOR);
+        assert_eq!(statement::STATEMENT_REFUSED, STATEMENT_REFUSED);
     }
 }

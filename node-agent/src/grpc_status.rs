@@ -2,14 +2,12 @@
 //!
 //! Where SPIRE's clients match on the message, SPIRE's wording comes first. Internal details are never exposed.
 
-use std::{error::Error as _, io, time::Duration};
+use std::time::Duration;
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::any::to_any;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
-use mintmark_runtime::error_text::append_causes;
 use prost::{Message, Name};
-use rustls::{AlertDescription, CertificateError, Error};
 use tonic::{Code, Status};
 
 use crate::{cache::state::AgentDenial, code};
@@ -55,19 +53,6 @@ fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> 
     Status::with_details(grpc, message, details.encode_to_vec().into())
 }
 
-/// Formats a status, including the underlying transport errors.
-#[must_use]
-pub fn describe_with_causes(status: &Status) -> String {
-    let words = format!("{:?}: {}", status.code(), status.message());
-    append_causes(words, status)
-}
-
-/// Returns true if the server's certificate was signed by an unknown authority.
-#[must_use]
-pub fn is_unknown_authority(status: &Status) -> bool {
-    tls_error(status) == Some(&Error::InvalidCertificate(CertificateError::UnknownIssuer))
-}
-
 /// Returns true if the server rejected this agent's SVID. The agent can get another by proving that it is the same
 /// agent.
 #[must_use]
@@ -82,39 +67,6 @@ pub fn is_svid_rejected(status: &Status) -> bool {
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
     mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
-}
-
-/// Returns true if the server's certificate failed verification for any reason.
-#[must_use]
-pub fn is_server_unverified(status: &Status) -> bool {
-    matches!(tls_error(status), Some(Error::InvalidCertificate(_)))
-}
-
-/// Returns true if the server rejected the client certificate.
-#[must_use]
-pub fn is_certificate_rejected(status: &Status) -> bool {
-    matches!(tls_error(status), Some(Error::AlertReceived(_)))
-}
-
-/// Returns true if the server ended the handshake because it has no certificate to present.
-#[must_use]
-pub fn is_server_without_certificate(status: &Status) -> bool {
-    matches!(
-        tls_error(status),
-        Some(Error::AlertReceived(AlertDescription::AccessDenied))
-    )
-}
-
-/// Returns the TLS error that caused a call to fail, if any.
-fn tls_error(status: &Status) -> Option<&Error> {
-    let mut causes = std::iter::successors(status.source(), |error| (*error).source());
-    causes.find_map(|cause| match cause.downcast_ref::<io::Error>() {
-        // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
-        Some(error) => error
-            .get_ref()
-            .and_then(|inner| inner.downcast_ref::<Error>()),
-        None => cause.downcast_ref::<Error>(),
-    })
 }
 
 /// Extracts the Mintmark error code from a status.
@@ -317,8 +269,8 @@ pub(crate) mod tests {
     fn a_server_without_a_certificate_is_not_said_to_deny_access() {
         use mintmark_identity::entropy::SystemEntropy;
         use mintmark_runtime::request_id::RequestId;
-        let alert = Error::AlertReceived(AlertDescription::AccessDenied);
-        let status = Status::from_error(Box::new(io::Error::other(alert)));
+        let alert = rustls::Error::AlertReceived(rustls::AlertDescription::AccessDenied);
+        let status = Status::from_error(Box::new(std::io::Error::other(alert)));
         let id = RequestId::draw(&SystemEntropy);
         let error = crate::issuer::IssueError::from_status(&status, id);
         assert!(error.is_temporary(), "{error}");

@@ -83,7 +83,7 @@ impl IssueError {
     /// Converts a server's status, adding the request ID under which the server logged it.
     #[must_use]
     pub fn from_status(status: &tonic::Status, request: RequestId) -> Self {
-        if crate::grpc_status::is_server_without_certificate(status) {
+        if mintmark_runtime::grpc::status::is_server_without_certificate(status) {
             let message = "no server is ready: the last one tried has no certificate yet, as after a restart without a \
                            quorum; run `mintmark doctor` on a server";
             return Self {

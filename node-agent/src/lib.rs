@@ -32,7 +32,6 @@ mod rotation;
 pub mod sds;
 mod server_client;
 mod server_tls;
-pub mod statement;
 mod sync;
 #[cfg(test)]
 mod testing;
@@ -45,9 +44,6 @@ pub mod workload_secrets;
 /// Parsers of server input, exported only for the fuzzer and its seeds.
 #[doc(hidden)]
 pub mod fuzzing {
-    pub use crate::statement::{
-        StatementError, VerifiedStatement, verify_statement_response as verify_trust_statement,
-    };
     pub use crate::sync::convert::{ConvertError, parse_update};
 }
 

@@ -14,6 +14,7 @@ use mintmark_identity::{
     cluster_trust::ClusterAuthorities, statement::TrustDomainKeyPin, trust_domain::TrustDomain,
 };
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse};
+use mintmark_proto::statement::{self, StatementError, VerifiedStatement};
 use mintmark_runtime::{
     Host,
     disk::MODE_PUBLIC,
@@ -30,7 +31,6 @@ use crate::{
     grpc_status::overload_delay,
     server_client::{CallFailure, ServerClient},
     server_tls::ClientTls,
-    statement::{self, StatementError, VerifiedStatement},
     trust::{BundleUpdateOutcome, ServerTrust},
 };
 

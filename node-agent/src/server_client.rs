@@ -13,6 +13,7 @@ use std::{
 
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::agent::v1::agent_client::AgentClient;
+use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
 use mintmark_runtime::{
     Host,
     grpc::{ChannelOptions, DialTarget, create_channel},
@@ -32,10 +33,7 @@ use self::{
     placement::check_health,
     ranking::ServerRanking,
 };
-use crate::{
-    grpc_status::{agent_denial, describe_with_causes, is_unknown_authority},
-    metrics::Metrics,
-};
+use crate::{grpc_status::agent_denial, metrics::Metrics};
 
 mod connections;
 mod hedge_delay;

@@ -8,6 +8,7 @@ use std::{sync::Arc, task::Poll, time::Duration};
 
 use mintmark_identity::{entropy::draw_u64, tls::SvidSource as _, trust_domain::TrustDomain};
 use mintmark_proto::mintmark::agent::v1 as pb;
+use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
 use mintmark_runtime::{
     Host,
     backoff::{Backoff, random_fraction},
@@ -31,8 +32,8 @@ use crate::{
     },
     code,
     grpc_status::{
-        SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, is_svid_rejected,
-        is_svid_unverifiable, is_unknown_authority, mintmark_error_code, overload_delay,
+        SVID_SUPERSEDED_CODE, agent_denial, is_svid_rejected, is_svid_unverifiable,
+        mintmark_error_code, overload_delay,
     },
     metrics::Metrics,
     pinning::{BundleRecheck, PinnedTrustDomainKey},

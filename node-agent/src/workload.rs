@@ -13,6 +13,7 @@ use std::{
 
 use futures_util::future::join_all;
 use mintmark_identity::selector::Selector;
+use mintmark_identity::workload_selectors::SELECTOR_KINDS;
 use mintmark_runtime::unix::UnixPeer;
 use tokio::sync::Semaphore;
 
@@ -185,7 +186,7 @@ impl WorkloadAttestors {
     ) -> Vec<UnreadableSelector> {
         let is_on = |kind: &str| self.attestors.iter().any(|one| one.kind() == kind);
         let kinds: BTreeSet<&str> = missing.into_iter().map(Selector::kind).collect();
-        let known = registry::SELECTOR_KINDS.iter().map(|(kind, _)| *kind);
+        let known = SELECTOR_KINDS.iter().map(|(kind, _)| *kind);
         let off = known.filter(|kind| kinds.contains(kind) && !is_on(kind));
         off.map(|kind| UnreadableSelector {
             selector: kind.to_owned(),

@@ -15,6 +15,8 @@ pub mod descriptors;
 pub mod header;
 mod redacted;
 #[cfg(feature = "services")]
+pub mod statement;
+#[cfg(feature = "services")]
 mod unary;
 pub mod urgency;
 

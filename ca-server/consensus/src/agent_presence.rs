@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::mintmark::raft::v1 as pb;
 
@@ -16,8 +17,6 @@ use super::peers::{Lane, PeerClients};
 use super::status::StatusWatch;
 use super::type_config::NodeId;
 
-/// Maximum number of agents per query.
-pub const AGENTS_PER_QUERY_MAX: usize = 500;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This server's local record of agent activity.

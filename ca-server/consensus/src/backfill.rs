@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::Frontier;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,6 @@ use super::replicated_state::ReplicatedState;
 use super::state_machine::StateMachine;
 use super::status::StatusWatch;
 use crate::store::StoreError;
-use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 use crate::store::ranges::RangeSet;
 

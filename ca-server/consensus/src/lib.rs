@@ -52,7 +52,7 @@ pub mod store;
 mod type_config;
 mod waiters;
 
-pub use self::agent_presence::{AGENTS_PER_QUERY_MAX, AgentPresenceSource};
+pub use self::agent_presence::AgentPresenceSource;
 pub use self::auth::PeerAuth;
 pub use self::clocks::{CLOCK_SKEW_MAX, ClockOffset, ClockState};
 pub use self::config::{ClusterId, RaftConfig, RaftTiming};

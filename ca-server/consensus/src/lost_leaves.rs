@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_state::erased::{lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::Hash;
 use prost::Message as _;
 use thiserror::Error;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::store::StoreError;
-use crate::store::erased::{lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::LeafStore;
 use crate::store::ranges::RangeSet;
 

@@ -7,7 +7,6 @@
 
 pub mod checkpoint;
 pub mod database;
-pub mod erased;
 mod leaf_blocks;
 mod leaf_tables;
 pub mod leaves;

@@ -28,7 +28,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::event::Event;
 use super::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
 };
 use super::join_tokens::join_token_hash;
 use super::multimap::SortedMultimap;
@@ -202,7 +202,7 @@ impl State {
         let mut selectors = selectors.iter();
         let certificate = selectors
             .find(|one| is_certificate_selector(one))
-            .filter(|_| self.format_version() >= FORMAT_WITHDRAWALS)?;
+            .filter(|_| self.format_version() >= FORMAT_RELEASE_0_3)?;
         let mut agents = self.nodes.by_selector.get(certificate);
         agents.find(|id| {
             let node = self.nodes.get(id);
@@ -448,7 +448,7 @@ impl State {
             return Err(CommandRefusal::invalid(detail));
         }
         let replaces = self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT;
-        let names_hosts = self.format_version() >= FORMAT_WITHDRAWALS;
+        let names_hosts = self.format_version() >= FORMAT_RELEASE_0_3;
         let now = self.position().to_sequence_number();
         if let Some(record) = self.nodes.get_mut(&agent) {
             // A stream says what is served. A poll only tells that the answer

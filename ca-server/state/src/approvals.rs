@@ -49,7 +49,7 @@ pub use self::text::{describe_action, describe_request, describe_rule};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::command::described;
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
 /// Maximum number of approvals that a rule can require.
@@ -252,7 +252,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &ChangeApprovalRule,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         let page = match body.page.as_str() {
             "" => self.approval_page(),

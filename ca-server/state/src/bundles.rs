@@ -17,7 +17,7 @@ use super::State;
 use super::apply_context::ApplyContext;
 use super::authorities::{Authorities, is_in_bundle};
 use super::event::Event;
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Number of low bits of a sequence number that hold the counter; the epoch is above them.
@@ -164,7 +164,7 @@ impl State {
     #[must_use]
     pub fn bundle_document(&self) -> Option<Vec<u8>> {
         let trust = self.cluster_authorities()?;
-        Some(match self.format_version() >= FORMAT_WITHDRAWALS {
+        Some(match self.format_version() >= FORMAT_RELEASE_0_3 {
             true => trust.to_document(),
             false => trust.bundle().to_document(),
         })
@@ -180,7 +180,7 @@ impl State {
 
     /// Updates the bundle to match the authorities and settings.
     pub(super) fn refresh_bundle(&mut self, context: &mut ApplyContext<'_>) {
-        let is_told = self.format_version() >= FORMAT_WITHDRAWALS;
+        let is_told = self.format_version() >= FORMAT_RELEASE_0_3;
         let Some(cluster) = &mut self.cluster else {
             return;
         };

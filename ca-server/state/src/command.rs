@@ -16,7 +16,7 @@ use super::State;
 use super::after_restore::AfterRestore;
 use super::apply_context::ApplyContext;
 use super::format::{
-    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_WITHDRAWALS,
+    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_RELEASE_0_3,
 };
 use super::refusals::{CommandRefusal, Decision};
 
@@ -59,7 +59,7 @@ pub(crate) enum Sender<'a> {
     FoundingServer,
     /// An SVID with an unexpired `admin` entry.
     Admin,
-    /// An `Admin`, but only before [`FORMAT_WITHDRAWALS`]. No API ever exposed these commands to admins.
+    /// An `Admin`, but only before [`FORMAT_RELEASE_0_3`]. No API ever exposed these commands to admins.
     FormerlyAdmin,
     /// Any agent. The command's rule must authorize each item.
     AnyAgent,
@@ -241,7 +241,7 @@ fn actor_format(actor: &Actor) -> u32 {
         return FORMAT_GUARDS;
     }
     if !approved_request.is_empty() || *policy_revision != 0 || *policy_approvals != 0 {
-        return FORMAT_WITHDRAWALS;
+        return FORMAT_RELEASE_0_3;
     }
     match actor.kind() {
         Kind::Operator => FORMAT_GRANTS,
@@ -310,7 +310,7 @@ impl State {
             Sender::Server => is(Kind::Server) && self.server(actor.node_id).is_some(),
             Sender::FoundingServer => is(Kind::Server),
             Sender::Admin => is_admin(),
-            Sender::FormerlyAdmin => self.format_version() < FORMAT_WITHDRAWALS && is_admin(),
+            Sender::FormerlyAdmin => self.format_version() < FORMAT_RELEASE_0_3 && is_admin(),
             Sender::AnyAgent => is(Kind::Agent),
             Sender::Agent(id) => is(Kind::Agent) && actor.spiffe_id == id,
             Sender::Operator(id) => {

@@ -30,7 +30,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::changes::{Fields, diff};
-use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 use super::rights::TRIAL_ENTRY_TTL_MAX;
@@ -153,7 +153,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &CreateDelegation,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let person = self.acting_person(context)?;
         let id = person.id;
         let delegation = self.acceptable_delegation(context, person, body)?;
@@ -319,7 +319,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &EndDelegation,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let id = self.acting_person(context)?.id;
         let is_meant = |one: &Delegation| match body.audience.as_str() {
             "" => one.program.as_str() == body.program,

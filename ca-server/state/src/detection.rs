@@ -17,7 +17,7 @@ use super::State;
 use super::after_restore::{AfterRestore, Withdrawal};
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -106,7 +106,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RecordFindings,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
             // Another leader recorded these first, or this one read leaves that were never committed.
@@ -128,7 +128,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &WithholdAccess,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         let id = body.operator_id.parse::<OperatorId>();
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
@@ -178,7 +178,7 @@ impl State {
 impl ReplicatedCommand for RecordFindings {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,
@@ -198,7 +198,7 @@ impl ReplicatedCommand for RecordFindings {
 impl ReplicatedCommand for WithholdAccess {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,

@@ -30,7 +30,7 @@ use super::apply_context::ApplyContext;
 use super::audit::message_sha256;
 use super::changes::objects::entry_diff;
 use super::event::Event;
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -672,7 +672,7 @@ impl State {
 
     /// Adds the selectors that decide who gets the identity, or got it until now.
     fn with_selectors(&self, mut leaf: Leaf, entry: &Entry) -> Leaf {
-        if self.format_version() >= FORMAT_WITHDRAWALS
+        if self.format_version() >= FORMAT_RELEASE_0_3
             && let Some(change) = &mut leaf.entry
         {
             let selectors = entry.selectors.iter();

@@ -30,7 +30,7 @@ use super::apply_context::{
 };
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
-use super::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::issuance::SERIAL_LENGTH;
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 use super::servers::{check_server, first_id_of_epoch};
@@ -65,7 +65,7 @@ impl State {
         self.check_format(FORMAT_EPOCHS)?;
         let agent = self.parse_agent_id(&body.agent_id)?;
         self.check_serial_is_unknown(&body.serial)?;
-        if self.format_version() >= FORMAT_WITHDRAWALS {
+        if self.format_version() >= FORMAT_RELEASE_0_3 {
             self.check_proof_of_data_loss(body, context.now)?;
         }
         if self.epochs.hold.is_some() {
@@ -263,7 +263,7 @@ impl State {
     /// Returns the sequence number of the last bundle before the lost period, or 0 in earlier formats. An epoch that
     /// only renumbers, after an earlier restore from the same backup, loses nothing further.
     fn known_bundle_sequence(&self, body: &BeginEpoch) -> u64 {
-        if self.format_version() < FORMAT_WITHDRAWALS {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
             return 0;
         }
         let is_renumbered = body.only_server.is_none() && self.epochs.hold.is_none();
@@ -273,7 +273,7 @@ impl State {
 
     /// Returns the revoked authorities that this state has never seen. Earlier formats record none.
     fn unknown_authorities(&self, withdrawn: &[String]) -> Vec<String> {
-        if self.format_version() < FORMAT_WITHDRAWALS {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
             return Vec::new();
         }
         let unknown = withdrawn
@@ -290,7 +290,7 @@ impl State {
 
     /// Returns the servers that are dropped when the cluster continues with only this one.
     fn former_servers(&self, only_server: Option<&Server>) -> Vec<FormerServer> {
-        if self.format_version() < FORMAT_WITHDRAWALS {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
             return Vec::new();
         }
         let gone = self
@@ -480,7 +480,7 @@ impl State {
         }) {
             return Err(CommandRefusal::newer_svid_known());
         }
-        if self.format_version() >= FORMAT_WITHDRAWALS {
+        if self.format_version() >= FORMAT_RELEASE_0_3 {
             self.check_issued_during_data_loss(body, now)?;
         }
         Ok(agent)

@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha256};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::{Event, StatePosition};
-use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::partner_authorities::authority_hashes;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -295,7 +295,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &PutFederation,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
         let endpoint = body.endpoint.as_ref().map(BundleEndpoint::try_from);
         let endpoint = endpoint.transpose();
@@ -385,7 +385,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RemoveFederation,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
         self.federation.check_manager(&domain, &body.managed_by)?;
         let is_known = self.federation.by_name.contains_key(&domain);
@@ -414,7 +414,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RecordBundleFetch,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let domain = self.parse_foreign_domain(&body.trust_domain)?;
         let overtaken = |detail| CommandRefusal::new(Refusal::Stale, detail);
         let known = self.federation.by_name.get(&domain);

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::Certificate;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::IMPORT_SOURCE_MAX;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 
@@ -18,14 +19,12 @@ use super::State;
 use super::apply_context::ApplyContext;
 use super::authorities::{Authorities, check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
-use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of foreign authorities, including revoked ones. A SPIRE server has two or three, and a large
 /// installation about a hundred.
 pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
-/// Maximum length of an authority's `imported_from`.
-pub const IMPORT_SOURCE_MAX: usize = 256;
 
 /// Returns the SPIFFE ID by which a CA certificate names a trust domain other than `own`. An upstream root usually names
 /// none.
@@ -142,7 +141,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &AppendAuthorities,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let new = self.new_foreign_authorities(body.authorities.clone(), context.now);
         let known = self.authorities.foreign().count();
         if known.saturating_add(new.len()) > FOREIGN_AUTHORITIES_MAX {

@@ -31,8 +31,9 @@ pub const FORMAT_GRANTS: u32 = 4;
 /// From this format on witnesses cosign the audit log.
 pub const FORMAT_WITNESSES: u32 = 4;
 
-/// From this format on what was withdrawn stays withdrawn when old SVIDs, stale files or restored backups return.
-pub const FORMAT_WITHDRAWALS: u32 = 5;
+/// The format of release 0.3. It adds approvals, secrets, token exchange, federation and SVIDs for pods, among others, and
+/// keeps revocations in force when old SVIDs, stale files or restored backups return.
+pub const FORMAT_RELEASE_0_3: u32 = 5;
 
 /// From this format on a join token can admit a server that never votes.
 pub const FORMAT_NON_VOTERS: u32 = 6;
@@ -54,7 +55,7 @@ pub(super) fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a A
         if !one.imported_from.is_empty() {
             FORMAT_GUARDS
         } else if one.foreign || one.last_pod_svid_not_after_ms != 0 {
-            FORMAT_WITHDRAWALS
+            FORMAT_RELEASE_0_3
         } else if !one.upstream_chain.is_empty() || taint != (0, 0, 0) {
             FORMAT_EPOCHS
         } else {

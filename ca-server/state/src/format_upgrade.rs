@@ -13,7 +13,7 @@ use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::changes::{Fields, created};
 use super::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use super::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
@@ -49,7 +49,7 @@ impl State {
         if before < FORMAT_PENDING_AGENTS && body.format >= FORMAT_PENDING_AGENTS {
             self.hide_all_join_tokens(context);
         }
-        if before < FORMAT_WITHDRAWALS && body.format >= FORMAT_WITHDRAWALS {
+        if before < FORMAT_RELEASE_0_3 && body.format >= FORMAT_RELEASE_0_3 {
             self.start_recording_evictions(context.now);
             self.announce_cluster_trust(context);
             self.detection.next_leaf = self.audit.frontier.size();

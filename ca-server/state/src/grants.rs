@@ -24,7 +24,7 @@ use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::audit::message_sha256;
 use super::changes::diff;
 use super::event::Event;
-use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -142,7 +142,7 @@ impl State {
             self.check_admins_left(context, old)?;
         }
         grant.created_at = old.map_or(context.now, |old| old.created_at);
-        if let Some(old) = old.filter(|_| self.format_version() >= FORMAT_WITHDRAWALS) {
+        if let Some(old) = old.filter(|_| self.format_version() >= FORMAT_RELEASE_0_3) {
             self.approvals.record_grant_change(old, &grant, context.now);
         }
         let action = match old {
@@ -176,7 +176,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &ConfirmGrant,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         let id = body.id.parse::<GrantId>();
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;

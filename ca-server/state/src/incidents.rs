@@ -16,7 +16,7 @@ use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
 use super::audit::actor_text;
 use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of stored incidents.
@@ -117,7 +117,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &OpenIncident,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let asked = body.incident.clone().unwrap_or_default();
         check_text(&asked.text)?;
         let latest = context.now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
@@ -152,7 +152,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &ChangeIncident,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let number = body.number;
         let mut all = self.incidents.incidents.iter_mut();
         let incident = all.find(|one| one.number == number);
@@ -269,7 +269,7 @@ impl State {
 impl ReplicatedCommand for OpenIncident {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::RevokeAccess),
             review: Review::Exempt,
@@ -289,7 +289,7 @@ impl ReplicatedCommand for OpenIncident {
 impl ReplicatedCommand for ChangeIncident {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::RevokeAccess),
             review: Review::Exempt,

@@ -29,7 +29,7 @@ use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
 use super::authorities::millis;
 use super::delegations::DELEGATED_TOKEN_TTL_MAX;
-use super::format::{FORMAT_PARENT_EXPIRY, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Intents of one command. Batches close at 256; an agent's request may bring 500.
@@ -331,7 +331,7 @@ impl State {
                 "{spiffe_id} is not a workload's ID here"
             )));
         }
-        if self.format_version() >= FORMAT_WITHDRAWALS && intent.kind() == Kind::X509 {
+        if self.format_version() >= FORMAT_RELEASE_0_3 && intent.kind() == Kind::X509 {
             self.check_mint_grants_no_role(context, spiffe_id)?;
         }
         let ttl_max = longest_svid_ttl(self.require_ttl_policy()?.ca);

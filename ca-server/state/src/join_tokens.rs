@@ -23,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 use super::State;
 use super::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use super::format::{FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
 use super::privilege::Assigner;
 use super::refusals::{CommandRefusal, Decision};
 use super::servers::role_reason;
@@ -253,7 +253,7 @@ impl State {
             id.has_path() && !id.is_reserved() && !self.is_reserved_for_operators(&id);
         let is_local = context.actor.kind() == ActorKind::Local
             || context.approval.is_some()
-            || self.format_version() < FORMAT_WITHDRAWALS;
+            || self.format_version() < FORMAT_RELEASE_0_3;
         let of_server = id.is_server() && is_local;
         if !id.is_member_of(self.require_trust_domain()?) || !(of_workload || of_server) {
             return Err(CommandRefusal::invalid(format!(

@@ -14,7 +14,7 @@ use super::State;
 use super::authority_lifetime::{
     JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime,
 };
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 
 /// How long a key is published before it signs. Most external services refresh keys at least daily, or when they see an
 /// unknown one.
@@ -43,7 +43,7 @@ fn life(authority: &Authority) -> Duration {
 impl State {
     /// Returns the earliest time at which external services allow `next_authority` to replace the active one.
     pub(super) fn jwt_key_usable_from(&self, next_authority: &Authority) -> Option<Timestamp> {
-        if self.format_version() < FORMAT_WITHDRAWALS {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
             return None;
         }
         let active = self.authorities.active(next_authority.kind())?;

@@ -33,6 +33,7 @@ mod entries;
 mod entry_delta;
 mod entry_graph;
 mod epoch;
+pub mod erased;
 mod event;
 mod evictions;
 mod explain;
@@ -126,11 +127,11 @@ pub use explain::NearMatch;
 pub use federation::{
     FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
 };
-pub use foreign_authorities::{FOREIGN_AUTHORITIES_MAX, IMPORT_SOURCE_MAX, other_trust_domain_of};
+pub use foreign_authorities::{FOREIGN_AUTHORITIES_MAX, other_trust_domain_of};
 pub use format::{
     FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
     FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_NON_VOTERS,
-    FORMAT_WITHDRAWALS, FORMAT_WITNESSES,
+    FORMAT_RELEASE_0_3, FORMAT_WITNESSES,
 };
 pub use grants::GRANTS_MAX;
 pub use incidents::{INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty};
@@ -155,7 +156,7 @@ pub use rights::TRIAL_ENTRY_TTL_MAX;
 pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
 pub use servers::{SERVERS_MAX, is_valid_name_or_address};
 pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
-pub use settings::{RETENTION_FOREVER, to_key_values};
+pub use settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 pub use snapshot::SnapshotError;
 pub use token_exchanges::{
     EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
@@ -448,7 +449,7 @@ fn is_final(result: &CommandResult, format: u32) -> bool {
                 "the answer to a repeated command is not a mere text: {}",
                 result.detail
             );
-            has_reason || format < FORMAT_WITHDRAWALS
+            has_reason || format < FORMAT_RELEASE_0_3
         }
     }
 }

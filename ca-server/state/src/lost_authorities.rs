@@ -19,7 +19,7 @@ use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::authorities::{check_new_authority, is_in_bundle};
 use super::bundles::check_bundle_authority;
 use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use super::format::{FORMAT_WITHDRAWALS, authorities_format};
+use super::format::{FORMAT_RELEASE_0_3, authorities_format};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of authorities per command. A bundle has only a few of each kind.
@@ -47,7 +47,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &AdoptAuthorities,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let is_reborn =
             self.is_epoch_recent(context.now) && self.may_have_lost_bundle(body.bundle_sequence);
         let lost = self.lost_authorities(&body.authorities, context.now);
@@ -131,7 +131,7 @@ impl State {
 impl ReplicatedCommand for AdoptAuthorities {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS.max(authorities_format(&self.authorities)),
+            min_format: FORMAT_RELEASE_0_3.max(authorities_format(&self.authorities)),
             senders: vec![Sender::Server],
             permission: Needs::NoRole,
             review: Review::Exempt,

@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperator
 
 use super::State;
 use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of stored operators.
@@ -38,7 +38,7 @@ impl State {
         let old = self.operators.get(&operator.id);
         if let Some(old) = old
             .filter(|old| old.session_key_sha256.is_none() && operator.session_key_sha256.is_none())
-            && self.format_version() >= FORMAT_WITHDRAWALS
+            && self.format_version() >= FORMAT_RELEASE_0_3
         {
             // Another job with the same API key may have a secret that expires later.
             operator.session_until = operator.session_until.max(old.session_until);

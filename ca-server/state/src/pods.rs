@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::raft::v1::{Intent, Refusal};
 use mintmark_proto::mintmark::state::v1::Authority;
 
 use super::State;
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of node selectors per intent.
@@ -72,7 +72,7 @@ impl State {
         intent: &Intent,
         subject: &PodSubject,
     ) -> Decision<(&RegistrationEntry, Duration)> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let agent = self.parse_agent_id(&intent.requesting_agent)?;
         if subject.node_selectors.len() > NODE_SELECTORS_MAX {
             return Err(CommandRefusal::too_many_selectors(NODE_SELECTORS_MAX));

@@ -1,6 +1,6 @@
 //! The reasons why a command or one of its items is refused, and their messages.
 //!
-//! From [`FORMAT_WITHDRAWALS`] on, the state stores a reason number instead of the message, so servers with different
+//! From [`FORMAT_RELEASE_0_3`] on, the state stores a reason number instead of the message, so servers with different
 //! wording still have equal states. Every refusal has a stable code and contains no secrets.
 
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, ItemResult, Reason, Refusal};
 
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 
 /// The refusal of a command or an item.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ macro_rules! refusals {
                     let [$($field),*] = reason.fields.as_slice() else {
                         return None;
                     };
-                    $(if format >= FORMAT_WITHDRAWALS {
+                    $(if format >= FORMAT_RELEASE_0_3 {
                         return Some(format!($shown));
                     })?
                     Some(format!($frozen $(, $argument)*))
@@ -425,7 +425,7 @@ pub(super) fn not_initialized_refusal() -> CommandRefusal {
 /// the API rejects such items earlier.
 pub(super) fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
     let mut stored = result.clone();
-    if format < FORMAT_WITHDRAWALS {
+    if format < FORMAT_RELEASE_0_3 {
         expand_refusal_reasons(&mut stored, format);
     } else {
         stored.items.iter_mut().for_each(|item| item.detail.clear());

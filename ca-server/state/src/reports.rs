@@ -11,7 +11,7 @@ use super::State;
 use super::after_restore::AfterRestore;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum length of a report kind.
@@ -23,7 +23,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RecordReport,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         parse_sha256("sha256", &body.sha256)?;
         let is_in_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if body.kind.is_empty() || body.kind.len() > KIND_MAX || !body.kind.chars().all(is_in_name)
@@ -45,7 +45,7 @@ pub fn report_leaf_subject(report: &RecordReport) -> String {
 impl ReplicatedCommand for RecordReport {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Read),
             review: Review::Exempt,

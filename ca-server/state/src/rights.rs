@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor::Kind};
 
 use super::State;
 use super::apply_context::ApplyContext;
-use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use super::operators::operator_selectors;
 use super::privilege::Assigner;
 use super::refusals::{CommandRefusal, Decision};
@@ -166,7 +166,7 @@ impl State {
     /// because such an entry grants only its own identity.
     pub(super) fn allows_entry(&self, scopes: &PermittedScopes, entry: &RegistrationEntry) -> bool {
         let is_for_tokens =
-            self.format_version() >= FORMAT_WITHDRAWALS && entry.parent_id.token_issuer().is_some();
+            self.format_version() >= FORMAT_RELEASE_0_3 && entry.parent_id.token_issuer().is_some();
         scopes.allows_entry(entry) || is_for_tokens && scopes.contains_id(&entry.spiffe_id)
     }
 

@@ -30,7 +30,7 @@ use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::changes::diff;
 use super::changes::objects::secret_fields;
-use super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::multimap::SortedMultimap;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -106,7 +106,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &CreateSecret,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let asked = body.secret.clone().unwrap_or_default();
         let asked = WorkloadSecret::try_from(&asked);
         let secret = WorkloadSecret {
@@ -161,7 +161,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &UpdateSecret,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let old = self.managed_secret(context, Permission::Register, &body.name)?;
         let before = Some(secret_fields(old));
         let mut new = old.clone();
@@ -198,7 +198,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &DeleteSecret,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let secret = self.managed_secret(context, Permission::Unregister, &body.name)?;
         let (name, record) = (
             secret.name.clone(),
@@ -219,7 +219,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &ChangeSecretAccess,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let permission = match body.allow {
             true => Permission::Register,
             false => Permission::Unregister,
@@ -324,7 +324,7 @@ impl State {
         body: &ReleaseSecret,
         now: Timestamp,
     ) -> Decision<Option<&RegistrationEntry>> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let name = SecretName::parse(&body.name);
         let name = name.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let secret = self.secret(&name);

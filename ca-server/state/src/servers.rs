@@ -20,7 +20,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, Server};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::event::Event;
-use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_RELEASE_0_3};
 use super::refusals::{CommandRefusal, Decision};
 
 /// Servers of one cluster: a handful of voters, and learners that also sign.
@@ -90,7 +90,7 @@ impl State {
         let server = body.server.as_ref().unwrap_or(&unnamed);
         check_server(server)?;
         if !body.pod.is_empty() {
-            self.check_format(FORMAT_WITHDRAWALS)?;
+            self.check_format(FORMAT_RELEASE_0_3)?;
             parse_sha256("pod_token_sha256", &body.pod_token_sha256)?;
             if body.pod.len() > POD_NAME_MAX {
                 return Err(CommandRefusal::invalid("the name of the pod is too long"));

@@ -22,7 +22,7 @@ use super::State;
 use super::after_restore::{AfterRestore, Withdrawal};
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use super::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use super::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use super::operators::operator_leaf_subject;
 use super::refusals::{CommandRefusal, Decision};
 
@@ -90,7 +90,7 @@ impl State {
         let id = body.id.parse::<OperatorId>();
         let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         let key = <[u8; 32]>::try_from(context.actor.key_sha256.as_slice()).ok();
-        let ends_for_all = self.format_version() < FORMAT_WITHDRAWALS;
+        let ends_for_all = self.format_version() < FORMAT_RELEASE_0_3;
         let operator = self.operators.get_mut(&id);
         let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
         let operator = operator.ok_or_else(CommandRefusal::signed_out)?;

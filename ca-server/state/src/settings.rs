@@ -17,7 +17,7 @@ use mintmark_proto::mintmark::state::v1::{
 };
 use mintmark_tlog::note::NoteVerifier;
 
-pub use self::key_values::{RETENTION_FOREVER, to_key_values};
+pub use self::key_values::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use super::approvals::is_remote;
@@ -26,7 +26,7 @@ use super::authority_lifetime::JWT_KEY_LIFETIME_RANGE;
 use super::bundles::TrustDomainBundle;
 use super::event::Event;
 use super::format::{
-    FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_WITHDRAWALS,
+    FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_RELEASE_0_3,
 };
 use super::refusals::{CommandRefusal, Decision, expand_refusal_reasons, not_initialized_refusal};
 use super::servers::check_first_server;
@@ -130,7 +130,7 @@ impl State {
             self.check_provider_is_not_token_issuer(provider)?;
         }
         if settings.jwt_key() != JwtKey::ShortLived {
-            self.check_format(FORMAT_WITHDRAWALS)?;
+            self.check_format(FORMAT_RELEASE_0_3)?;
         }
         if self.format_version() >= FORMAT_GUARDS {
             self.check_emergencies_confirmed(context.actor, &settings)?;
@@ -138,7 +138,7 @@ impl State {
         settings.revision = revision.saturating_add(1);
         let subject = format!("settings/{}", settings.revision);
         let old = self.settings().and_then(|old| old.provider.as_ref());
-        if self.format_version() >= FORMAT_WITHDRAWALS
+        if self.format_version() >= FORMAT_RELEASE_0_3
             && old.is_some_and(|old| is_other_provider(old, settings.provider.as_ref()))
         {
             // The new provider has different subjects for the same users, and one user must not act as two.

@@ -25,7 +25,7 @@ use mintmark_proto::mintmark::state::v1::Provider;
 
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use super::format::FORMAT_WITHDRAWALS;
+use super::format::FORMAT_RELEASE_0_3;
 use super::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of token issuers per cluster.
@@ -125,7 +125,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &PutTokenIssuer,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         let asked = body.issuer.clone().unwrap_or_default();
         let issuer = TokenIssuer::try_from(&asked)
             .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
@@ -165,7 +165,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RemoveTokenIssuer,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         if self.token_exchanges.issuers.remove(&body.name).is_none() {
             return Err(CommandRefusal::no_token_issuer(&body.name));
         }
@@ -189,7 +189,7 @@ impl State {
     /// Rejects an entry under a token issuer unless its selectors are valid and identify the token's owner.
     pub(super) fn check_token_exchange_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
         let issuer = entry.parent_id.token_issuer();
-        let Some(name) = issuer.filter(|_| self.format_version() >= FORMAT_WITHDRAWALS) else {
+        let Some(name) = issuer.filter(|_| self.format_version() >= FORMAT_RELEASE_0_3) else {
             return Ok(());
         };
         let issuer = self.require_token_issuer(name)?;
@@ -235,7 +235,7 @@ impl State {
         body: &ExchangeToken,
         now: Timestamp,
     ) -> Decision<Option<SpentToken>> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_issuance_not_held()?;
         let issuer = self.require_token_issuer(&body.issuer)?;
         let sha256 = parse_sha256("token_sha256", &body.token_sha256)?;

@@ -24,7 +24,7 @@ use mintmark_tlog::witness_policy::{PolicyError, PolicyEvaluation, WitnessPolicy
 use super::State;
 use super::apply_context::{ApplyContext, leaf_with_subject};
 use super::event::Event;
-use super::format::{FORMAT_WITHDRAWALS, FORMAT_WITNESSES};
+use super::format::{FORMAT_RELEASE_0_3, FORMAT_WITNESSES};
 use super::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 /// Default for how long the quorum may be missing.
@@ -273,7 +273,7 @@ impl State {
             return Err(CommandRefusal::invalid("the grace is longer than 180 days"));
         }
         // Earlier releases support only Ed25519 keys.
-        let read: fn(&[u8]) -> _ = match self.format_version() >= FORMAT_WITHDRAWALS {
+        let read: fn(&[u8]) -> _ = match self.format_version() >= FORMAT_RELEASE_0_3 {
             true => WitnessPolicy::parse,
             false => WitnessPolicy::parse_ed25519_only,
         };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mintmark_runtime::grpc::status::{describe_with_causes, is_unknown_authority};
 use mintmark_runtime::{backoff::Backoff, error_text};
 use tonic::Status;
 
@@ -9,10 +10,7 @@ use super::{
     FatalAgentError, IdentityStep, RETRY_FIRST, RETRY_MAX, refusal::RefusalReason,
     store::IdentityStoreError,
 };
-use crate::{
-    grpc_status::{describe_with_causes, is_unknown_authority, overload_delay},
-    pinning::BundleRecheck,
-};
+use crate::{grpc_status::overload_delay, pinning::BundleRecheck};
 
 /// Retry state: the backoff, and whether to fetch a new bundle first.
 #[derive(Debug)]

@@ -5,6 +5,8 @@
 
 use tonic::{Code, Status};
 
+use mintmark_runtime::grpc::status::describe_with_causes;
+
 use super::{
     AgentSvidManager, AttemptFailure, FatalAgentError, IdentityStep,
     denial::fatal_error_for_denial, store::StoredIdentity,
@@ -14,7 +16,7 @@ use crate::{
     cache::state::AgentDenial,
     code,
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, mintmark_error_code},
     server_client::ServerClient,
 };
 

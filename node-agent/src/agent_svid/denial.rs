@@ -4,6 +4,8 @@
 
 use tonic::Status;
 
+use mintmark_runtime::grpc::status::describe_with_causes;
+
 use super::{
     AgentSvidManager, AttemptFailure, FatalAgentError,
     refusal::RefusalReason,
@@ -12,7 +14,6 @@ use super::{
 use crate::{
     cache::state::{AgentDenial, AgentState},
     code,
-    grpc_status::describe_with_causes,
 };
 
 impl AgentSvidManager {

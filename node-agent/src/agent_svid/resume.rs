@@ -13,6 +13,7 @@ use mintmark_identity::{
 use mintmark_proto::mintmark::agent::v1::{
     GetResumeNonceRequest, IssuedX509, ResumeRequest, agent_client::AgentClient,
 };
+use mintmark_runtime::grpc::status::describe_with_causes;
 use mintmark_runtime::{
     grpc::{ChannelOptions, DialTarget, create_channel},
     network::Address,
@@ -26,7 +27,7 @@ use super::{
 use crate::{
     attestation::join_token::JoinTokenAttestor,
     csr::KeyWithCsr,
-    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, describe_with_causes, mintmark_error_code},
+    grpc_status::{SVID_SUPERSEDED_CODE, agent_denial, mintmark_error_code},
 };
 
 /// Domain separator for the proof's signature.

@@ -13,6 +13,7 @@ use std::{
 
 use mintmark_identity::entropy::draw_u64;
 use mintmark_proto::mintmark::agent::v1::{GetStatementRequest, GetStatementResponse, Statement};
+use mintmark_proto::statement::VerifiedStatement;
 use mintmark_runtime::{
     Host,
     backoff::{Backoff, random_fraction},
@@ -22,7 +23,7 @@ use prost::Message;
 use tokio::sync::watch;
 
 use super::PinnedTrustDomainKey;
-use crate::{cache::AgentCache, code, server_client::ServerClient, statement::VerifiedStatement};
+use crate::{cache::AgentCache, code, server_client::ServerClient};
 
 /// Window over which a fleet spreads its requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);

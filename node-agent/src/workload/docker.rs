@@ -29,8 +29,6 @@ use super::{
 };
 
 pub const SELECTOR_KIND: &str = "docker";
-/// The names of the selectors.
-pub const SELECTOR_NAMES: [&str; 4] = ["label", "env", "image_id", "image_config_digest"];
 
 /// Timeout per request.
 const TIMEOUT: Duration = Duration::from_secs(5);

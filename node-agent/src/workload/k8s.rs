@@ -26,8 +26,6 @@ use super::{
 mod kubelet;
 mod pods;
 
-pub use self::pods::SELECTOR_NAMES;
-
 pub const SELECTOR_KIND: &str = "k8s";
 
 /// How long a process waits for the kubelet to list its container, the same as in SPIRE's agent.

@@ -1,6 +1,7 @@
-//! The list of workload attestors and their selectors.
+//! The list of workload attestors.
 //!
-//! A new attestor only needs to be added here, in its own file and in the configuration.
+//! A new attestor needs its own file, a line here and in the configuration, and its selector names in
+//! `mintmark_identity::workload_selectors`.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -9,18 +10,11 @@ use mintmark_runtime::{Host, kubernetes::KubernetesEndpoint};
 use super::{
     WorkloadAttestors,
     attestor::WorkloadAttestor,
-    docker::{self, DockerAttestor},
-    k8s::{self, K8sAttestor},
+    docker::DockerAttestor,
+    k8s::K8sAttestor,
     procfs::OsProcessInfo,
-    unix::{self, UnixAttestor, UnixOptions},
+    unix::{UnixAttestor, UnixOptions},
 };
-
-/// Each selector kind that agents produce, with its selector names.
-pub const SELECTOR_KINDS: [(&str, &[&str]); 3] = [
-    (unix::SELECTOR_KIND, &unix::SELECTOR_NAMES),
-    (k8s::SELECTOR_KIND, &k8s::SELECTOR_NAMES),
-    (docker::SELECTOR_KIND, &docker::SELECTOR_NAMES),
-];
 
 /// The configuration of the workload attestors.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -23,17 +23,6 @@ use super::{
 };
 
 pub const SELECTOR_KIND: &str = "unix";
-/// The names of the selectors.
-pub const SELECTOR_NAMES: [&str; 8] = [
-    "uid",
-    "user",
-    "gid",
-    "group",
-    "supplementary_gid",
-    "supplementary_group",
-    "path",
-    "sha256",
-];
 
 /// Maximum number of cached hashes, enough for the distinct executables of a busy node.
 const HASHES_MAX: usize = 1_024;

@@ -132,7 +132,7 @@ pub(super) fn can_delegate(id: &SpiffeId, state: &AgentState) -> bool {
 
 /// A token with which a workload acts on an operator's behalf.
 #[derive(Debug)]
-pub(super) struct DelegatedSvid {
+pub(super) struct OnBehalfOfToken {
     pub(super) svid: Jwtsvid,
     pub(super) expires_at: Timestamp,
 }
@@ -147,7 +147,7 @@ pub(super) async fn fetch_delegated_svid(
     caller: &mut AttestedCaller,
     audience: &Audience,
     delegator: &SpiffeId,
-) -> Result<DelegatedSvid, Status> {
+) -> Result<OnBehalfOfToken, Status> {
     let identities = local_api.identities_for(&local_api.cache.current(), caller)?;
     let issuer = RateLimitedIssuer::new(local_api, caller);
     let mut refused = Vec::new();
@@ -159,7 +159,7 @@ pub(super) async fn fetch_delegated_svid(
                 let svid = hand_out_now(local_api, caller, identity, token).await?;
                 let spiffe_id = delegator.to_string();
                 let svid = Jwtsvid { spiffe_id, ..svid };
-                return Ok(DelegatedSvid { svid, expires_at });
+                return Ok(OnBehalfOfToken { svid, expires_at });
             }
             Err(error) if error.code == Code::PermissionDenied => {
                 refused.push(identity.entry.entry.spiffe_id.as_str());

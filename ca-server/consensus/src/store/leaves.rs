@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
+use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::leaf_hash;
 use prost::Message;
 use thiserror::Error;
 
 use super::StoreError;
 use super::database::{ChecksummedDatabase, CommitMode, NamedTable, PageVerification};
-use super::erased::{is_lost_leaf_placeholder, stored_hash};
 use super::leaf_tables::{PackedBlocks, StoredRange};
 use super::ranges::RangeSet;
 use super::record::RecordDamage;

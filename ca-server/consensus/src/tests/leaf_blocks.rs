@@ -8,10 +8,10 @@ use bytes::Bytes;
 use mintmark_proto::mintmark::audit::v1::{Issuance, Leaf};
 use mintmark_runtime::disk::Disk as _;
 use mintmark_runtime::testing::disk::{SimDisk, WriteSurvival};
+use mintmark_state::erased::erase_leaf_content;
 use mintmark_tlog::leaf_hash;
 use prost::Message as _;
 
-use crate::store::erased::erase_leaf_content;
 use crate::store::leaves::{LeafStore, ReadLeavesError};
 use crate::testing::CrashableDisk as _;
 

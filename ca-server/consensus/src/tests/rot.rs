@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::{Hash, leaf_hash};
 
 use super::cluster::with_leaves_on_disk_of_second;
 use super::harness::{Cluster, status_is};
-use crate::store::erased::{is_lost_leaf_placeholder, stored_hash};
 use crate::store::leaves::ReadLeavesError;
 use crate::testing::CrashableDisk as _;
 use crate::{LeafHashes, NodeId};

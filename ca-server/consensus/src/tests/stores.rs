@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk, WriteSurvival};
+use mintmark_state::erased::lost_leaf_placeholder;
 use mintmark_tlog::leaf_hash;
 
 use crate::store::StoreError;
 use crate::store::checkpoint::CheckpointStore;
-use crate::store::erased::lost_leaf_placeholder;
 use crate::store::leaves::{LeafStore, ReadLeavesError};
 use crate::store::record::RecordDamage;
 use crate::testing::CrashableDisk as _;

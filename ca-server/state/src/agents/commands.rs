@@ -12,7 +12,7 @@ use crate::State;
 use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for AttestNode {
@@ -136,7 +136,7 @@ impl ReplicatedCommand for AcknowledgeBundle {
 
 fn acknowledgement_format(item: &Acknowledgement) -> u32 {
     if !item.host.is_empty() {
-        FORMAT_WITHDRAWALS
+        FORMAT_RELEASE_0_3
     } else if item.replaced_sequence != 0 || !item.configured_pin.is_empty() {
         FORMAT_AUTHORITY_REPLACEMENT
     } else {

@@ -18,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::super::State;
 use super::super::apply_context::{ApplyContext, leaf_with_subject};
-use super::super::format::FORMAT_WITHDRAWALS;
+use super::super::format::FORMAT_RELEASE_0_3;
 use super::super::refusals::{CommandRefusal, Decision};
 use super::is_pending;
 
@@ -51,7 +51,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &AddAuthenticator,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         let person = self.approving_person(context.actor)?;
         // Require an approval or a recent sign-in. Otherwise a stolen session key could register an authenticator.

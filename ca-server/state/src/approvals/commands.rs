@@ -24,13 +24,13 @@ use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::changes::objects::approval_rule_fields;
 use crate::changes::{Fields, created, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender, described};
-use crate::format::{FORMAT_GUARDS, FORMAT_NON_VOTERS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_GUARDS, FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
 use crate::refusals::{CommandRefusal, Decision};
 
 impl ReplicatedCommand for ChangeApprovalRule {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),
@@ -88,11 +88,11 @@ impl ReplicatedCommand for OpenRequest {
     fn rules(&self) -> Rules<'_> {
         let action_format = match decode_action(&self.action) {
             // Every release refuses these, and nested requests must not cause unbounded recursion.
-            None | Some(Body::OpenRequest(_)) => FORMAT_WITHDRAWALS,
+            None | Some(Body::OpenRequest(_)) => FORMAT_RELEASE_0_3,
             Some(action) => described(&action).rules().min_format,
         };
         Rules {
-            min_format: action_format.max(FORMAT_WITHDRAWALS),
+            min_format: action_format.max(FORMAT_RELEASE_0_3),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Read),
             review: Review::Required(self),
@@ -147,7 +147,7 @@ impl ReplicatedCommand for ApproveAction {
             None => vec![Sender::Server],
         };
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders,
             permission: Needs::Everywhere(Permission::Approve),
             review: Review::Exempt,
@@ -168,7 +168,7 @@ impl ReplicatedCommand for DenyAction {
     fn rules(&self) -> Rules<'_> {
         // `deny_action` checks that the request is the caller's own, or that the caller may approve.
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Read),
             review: Review::Exempt,
@@ -193,7 +193,7 @@ impl ReplicatedCommand for AllowOnce {
                 FORMAT_GUARDS
             }
             Some(Allowed::CreateKey(_)) => FORMAT_GUARDS,
-            _ => FORMAT_WITHDRAWALS,
+            _ => FORMAT_RELEASE_0_3,
         };
         Rules {
             min_format,
@@ -254,7 +254,7 @@ impl ReviewedCommand for AllowOnce {
 impl ReplicatedCommand for AddAuthenticator {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::Everywhere(Permission::Approve),
             review: Review::Required(self),
@@ -307,7 +307,7 @@ impl ReplicatedCommand for WithdrawAuthenticator {
     fn rules(&self) -> Rules<'_> {
         // `withdraw_authenticator` checks who owns the authenticator.
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Read),
             review: Review::Exempt,
@@ -331,7 +331,7 @@ impl ReplicatedCommand for WithdrawAuthenticator {
 impl ReplicatedCommand for ChangePolicy {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),

@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::raft::v1::{Actor, ChangePolicy, CommandResult};
 use super::super::State;
 use super::super::apply_context::{ApplyContext, leaf_with_subject};
 use super::super::command::reviewed;
-use super::super::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use super::super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use super::super::refusals::{CommandRefusal, Decision};
 use super::is_remote;
 
@@ -26,7 +26,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &ChangePolicy,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         if body.text.len() > POLICY_BYTES_MAX {
             return Err(CommandRefusal::policy_too_long(POLICY_BYTES_MAX));

@@ -23,7 +23,7 @@ use prost::Message as _;
 use super::super::State;
 use super::super::apply_context::ApplyContext;
 use super::super::command::{accepts_admin_svid, required_permission, reviewed};
-use super::super::format::FORMAT_WITHDRAWALS;
+use super::super::format::FORMAT_RELEASE_0_3;
 use super::super::refusals::{CommandRefusal, Decision};
 use super::{EMERGENCY_CONFIRMATION_TIMEOUT, REQUEST_TTL, decode_action, end, is_person};
 
@@ -46,7 +46,7 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &OpenRequest,
     ) -> Decision<CommandResult> {
-        self.check_format(FORMAT_WITHDRAWALS)?;
+        self.check_format(FORMAT_RELEASE_0_3)?;
         self.check_governance_enabled()?;
         let id = parse_request_id(&body.id)?;
         if let Some(known) = self.approvals.requests.get(&id) {

@@ -8,13 +8,13 @@ use crate::State;
 use crate::after_restore::AfterRestore;
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for CreateDelegation {
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.entry_ids.is_empty() {
-            true => FORMAT_WITHDRAWALS,
+            true => FORMAT_RELEASE_0_3,
             false => FORMAT_GUARDS,
         };
         Rules {
@@ -38,7 +38,7 @@ impl ReplicatedCommand for CreateDelegation {
 impl ReplicatedCommand for EndDelegation {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server],
             permission: Needs::InAnyScope(Permission::Read),
             review: Review::Exempt,

@@ -12,7 +12,7 @@ use crate::State;
 use crate::after_restore::AfterRestore;
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_WITHDRAWALS, server_format};
+use crate::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for BeginEpoch {
@@ -74,7 +74,7 @@ impl ReplicatedCommand for HoldIssuing {
     fn rules(&self) -> Rules<'_> {
         let min_format = match (self.issued_at_ms, self.not_after_ms) {
             (0, 0) => FORMAT_EPOCHS,
-            _ => FORMAT_WITHDRAWALS,
+            _ => FORMAT_RELEASE_0_3,
         };
         Rules {
             min_format,

@@ -14,13 +14,13 @@ use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
 use crate::changes::{Fields, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_GUARDS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for PutFederation {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),
@@ -97,7 +97,7 @@ impl ReviewedCommand for PutFederation {
 impl ReplicatedCommand for RemoveFederation {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::RevokeAccess),
             review: Review::Exempt,
@@ -117,7 +117,7 @@ impl ReplicatedCommand for RemoveFederation {
 impl ReplicatedCommand for RecordBundleFetch {
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.skipped_keys.is_empty() {
-            true => FORMAT_WITHDRAWALS,
+            true => FORMAT_RELEASE_0_3,
             false => FORMAT_GUARDS,
         };
         Rules {

@@ -12,13 +12,13 @@ use crate::approvals::text;
 use crate::changes::created;
 use crate::changes::objects::foreign_authority_fields;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_WITHDRAWALS, authorities_format};
+use crate::format::{FORMAT_RELEASE_0_3, authorities_format};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for AppendAuthorities {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS.max(authorities_format(&self.authorities)),
+            min_format: FORMAT_RELEASE_0_3.max(authorities_format(&self.authorities)),
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),

@@ -16,7 +16,7 @@ use crate::after_restore::{AfterRestore, Withdrawal};
 use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::{ELEVATION_MAX, text};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for PutGrant {
@@ -98,7 +98,7 @@ impl ReplicatedCommand for EndGrant {
 impl ReplicatedCommand for ConfirmGrant {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),

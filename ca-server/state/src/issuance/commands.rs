@@ -14,7 +14,7 @@ use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::allowed_action;
 use crate::changes::relations::Budget;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for IssueBatch {
@@ -111,10 +111,10 @@ pub fn intent_format(intent: &Intent) -> u32 {
             Subject::Entry(_) | Subject::Agent(_) | Subject::Server(_) | Subject::AdminMint(_),
         ) => FORMAT_FIRST,
         Some(Subject::Operator(_)) => FORMAT_GRANTS,
-        Some(Subject::Token(_) | Subject::Pod(_)) => FORMAT_WITHDRAWALS,
+        Some(Subject::Token(_) | Subject::Pod(_)) => FORMAT_RELEASE_0_3,
     };
     match on_behalf_of.is_empty() {
         true => subject_format,
-        false => subject_format.max(FORMAT_WITHDRAWALS),
+        false => subject_format.max(FORMAT_RELEASE_0_3),
     }
 }

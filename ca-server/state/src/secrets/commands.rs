@@ -16,13 +16,13 @@ use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::changes::objects::entry_fields;
 use crate::changes::{Fields, SECRETS, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::FORMAT_WITHDRAWALS;
+use crate::format::FORMAT_RELEASE_0_3;
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for CreateSecret {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Register),
             review: Review::Exempt,
@@ -43,7 +43,7 @@ impl ReplicatedCommand for CreateSecret {
 impl ReplicatedCommand for UpdateSecret {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Register),
             review: Review::Exempt,
@@ -67,7 +67,7 @@ impl ReplicatedCommand for UpdateSecret {
 impl ReplicatedCommand for DeleteSecret {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(Permission::Unregister),
             review: Review::Exempt,
@@ -87,7 +87,7 @@ impl ReplicatedCommand for DeleteSecret {
 impl ReplicatedCommand for ChangeSecretAccess {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::InAnyScope(match self.allow {
                 true => Permission::Register,
@@ -156,7 +156,7 @@ impl ReplicatedCommand for ReleaseSecret {
     fn rules(&self) -> Rules<'_> {
         // `check_secret_release` checks that the agent serves the entry.
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::AnyAgent],
             permission: Needs::NoRole,
             review: Review::Exempt,

@@ -13,7 +13,7 @@ use crate::approvals::text;
 use crate::changes::{Fields, created};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::format::{
-    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_WITHDRAWALS, server_format,
+    FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format,
 };
 use crate::refusals::{CommandRefusal, Decision};
 
@@ -21,7 +21,7 @@ impl ReplicatedCommand for AdmitServer {
     fn rules(&self) -> Rules<'_> {
         let min_format = match self.pod.is_empty() && self.pod_token_sha256.is_empty() {
             true => FORMAT_FIRST,
-            false => FORMAT_WITHDRAWALS,
+            false => FORMAT_RELEASE_0_3,
         };
         Rules {
             min_format: min_format.max(server_format(self.server.as_ref())),

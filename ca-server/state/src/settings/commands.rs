@@ -12,7 +12,7 @@ use crate::apply_context::{ApplyContext, leaf_with_subject};
 use crate::approvals::text;
 use crate::changes::{Fields, diff};
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_WITHDRAWALS};
+use crate::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::refusals::Decision;
 use crate::to_key_values;
 
@@ -93,7 +93,7 @@ impl ReviewedCommand for ChangeSettings {
 /// Returns the first format that has all of these settings.
 fn settings_format(settings: &Settings) -> u32 {
     if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
-        FORMAT_WITHDRAWALS
+        FORMAT_RELEASE_0_3
     } else if settings.provider.is_some() {
         FORMAT_GRANTS
     } else if keeps_for_a_time(settings) {

@@ -62,3 +62,24 @@ pub fn to_key_values(settings: &Settings) -> [(&'static str, String); 17] {
         ),
     ]
 }
+
+/// A setting whose value differs between two versions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SettingChange {
+    /// The setting's configuration key.
+    pub key: &'static str,
+    /// Value before the change.
+    pub before: String,
+    /// Value after the change.
+    pub after: String,
+}
+
+/// Lists the settings that differ.
+#[must_use]
+pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> {
+    let pairs = to_key_values(before).into_iter().zip(to_key_values(after));
+    let changed = pairs.filter(|((_, before), (_, after))| before != after);
+    changed
+        .map(|((key, before), (_, after))| SettingChange { key, before, after })
+        .collect()
+}

@@ -17,13 +17,13 @@ use crate::approvals::text;
 use crate::changes::diff;
 use crate::changes::objects::token_issuer_fields;
 use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::FORMAT_WITHDRAWALS;
+use crate::format::FORMAT_RELEASE_0_3;
 use crate::refusals::Decision;
 
 impl ReplicatedCommand for PutTokenIssuer {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::GrantPrivileges),
             review: Review::Required(self),
@@ -89,7 +89,7 @@ impl ReviewedCommand for PutTokenIssuer {
 impl ReplicatedCommand for RemoveTokenIssuer {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Admin],
             permission: Needs::Everywhere(Permission::RevokeAccess),
             review: Review::Exempt,
@@ -113,7 +113,7 @@ impl ReplicatedCommand for RemoveTokenIssuer {
 impl ReplicatedCommand for ExchangeToken {
     fn rules(&self) -> Rules<'_> {
         Rules {
-            min_format: FORMAT_WITHDRAWALS,
+            min_format: FORMAT_RELEASE_0_3,
             senders: vec![Sender::Server, Sender::Unauthenticated],
             permission: Needs::NoRole,
             review: Review::Exempt,

@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, JoinToken};
 use mintmark_state::testing::*;
 use mintmark_state::{
-    ACKNOWLEDGEMENT_BATCH_MAX, Event, FORMAT_WITHDRAWALS, FORMAT_WITNESSES, JOIN_TOKENS_MAX,
+    ACKNOWLEDGEMENT_BATCH_MAX, Event, FORMAT_RELEASE_0_3, FORMAT_WITNESSES, JOIN_TOKENS_MAX,
 };
 
 const AGENT: &str = "/spire/agent/test/a";
@@ -829,11 +829,11 @@ fn the_name_of_an_agents_machine_is_kept_from_format_five_on() {
             }],
         })
     };
-    for format in [FORMAT_WITNESSES, FORMAT_WITHDRAWALS] {
+    for format in [FORMAT_WITNESSES, FORMAT_RELEASE_0_3] {
         cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
         cluster.accept(server_actor(1), says("web-1"));
         let kept = match format {
-            FORMAT_WITHDRAWALS => "web-1",
+            FORMAT_RELEASE_0_3 => "web-1",
             _ => "",
         };
         assert_eq!(cluster.node(AGENT).host, kept, "format {format}");

@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RevokeAuthority, TaintAuthority};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_state::testing::*;
-use mintmark_state::{Event, FORMAT_WITHDRAWALS, missing_acknowledgements};
+use mintmark_state::{Event, FORMAT_RELEASE_0_3, missing_acknowledgements};
 
 /// Somebody else's root.
 const ROOT: usize = 5;
@@ -52,7 +52,7 @@ fn trust_in(present: &ClusterAuthorities, certificates: Vec<&[u8]>) -> ClusterAu
 
 #[test]
 fn agents_hear_of_an_authority_below_a_root_before_it_signs_and_when_it_is_revoked() {
-    let mut cluster = below_a_root(FORMAT_WITHDRAWALS);
+    let mut cluster = below_a_root(FORMAT_RELEASE_0_3);
     let bundle = cluster.state.trust_bundle().unwrap();
     assert_eq!(obeyed(&cluster), [0]);
 
@@ -86,7 +86,7 @@ fn agents_hear_of_an_authority_below_a_root_before_it_signs_and_when_it_is_revok
 
 #[test]
 fn before_format_5_the_cluster_obeys_the_same_and_the_bundle_has_no_new_number() {
-    let mut cluster = below_a_root(FORMAT_WITHDRAWALS - 1);
+    let mut cluster = below_a_root(FORMAT_RELEASE_0_3 - 1);
     let sequence = cluster.state.bundle_sequence();
     let document = cluster.state.bundle_document().unwrap();
     cluster.accept(server_actor(1), prepare(&cluster, "x1", 2));
@@ -100,7 +100,7 @@ fn before_format_5_the_cluster_obeys_the_same_and_the_bundle_has_no_new_number()
     assert_eq!(cluster.state.bundle_sequence(), sequence);
     assert_eq!(cluster.state.bundle_document().unwrap(), document);
 
-    let format = FORMAT_WITHDRAWALS;
+    let format = FORMAT_RELEASE_0_3;
     let raised = cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
     assert!(raised.events.contains(&Event::BundleChanged));
     assert_eq!(cluster.state.bundle_sequence(), sequence + 1);

@@ -4,7 +4,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, OpenRequest, RaiseFormat, Refusal};
 use mintmark_state::testing::{TestCluster, local_actor, server_actor};
 use mintmark_state::{
-    FORMAT_FIRST, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_WITHDRAWALS, command_name, encode_action,
+    FORMAT_FIRST, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_RELEASE_0_3, command_name, encode_action,
     every_command, min_format,
 };
 
@@ -21,7 +21,7 @@ fn a_request_needs_the_format_of_its_action() {
         let (name, own) = (command_name(&body), min_format(&local_actor(), &body));
         assert!((FORMAT_FIRST..=FORMAT_NEWEST).contains(&own), "{name}");
         let requested = min_format(&local_actor(), &request_for(body));
-        assert_eq!(requested, own.max(FORMAT_WITHDRAWALS), "{name}");
+        assert_eq!(requested, own.max(FORMAT_RELEASE_0_3), "{name}");
     }
 }
 
@@ -36,7 +36,7 @@ fn new_fields_of_the_actor_need_their_format() {
     assert_eq!(format(|_| {}), FORMAT_FIRST);
     assert_eq!(
         format(|actor| actor.policy_revision = 1),
-        FORMAT_WITHDRAWALS
+        FORMAT_RELEASE_0_3
     );
     assert_eq!(
         format(|actor| actor.allowed_action = vec![1]),

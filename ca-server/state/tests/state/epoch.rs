@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::state::v1::{
     AuthorityKind, AuthorityState, JoinToken, LogKey, Server, WrappedDataKey,
 };
 use mintmark_state::testing::*;
-use mintmark_state::{FORMAT_EPOCHS, FORMAT_WITHDRAWALS, State, StatePosition};
+use mintmark_state::{FORMAT_EPOCHS, FORMAT_RELEASE_0_3, State, StatePosition};
 use mintmark_tlog::note::NoteSigner;
 
 const AGENT: &str = "/spire/agent/test/a";
@@ -174,7 +174,7 @@ fn who_was_given_up_is_remembered_from_format_5_on() {
         let former = state.epoch_start().unwrap().former_servers.iter();
         former.map(|one| one.api_address.clone()).collect()
     };
-    for (format, is_remembered) in [(4, false), (FORMAT_WITHDRAWALS, true)] {
+    for (format, is_remembered) in [(4, false), (FORMAT_RELEASE_0_3, true)] {
         let mut cluster = TestCluster::with_authorities();
         cluster.accept(local_actor(), Body::RaiseFormat(RaiseFormat { format }));
         let old: Vec<_> = cluster.state.servers().cloned().collect();

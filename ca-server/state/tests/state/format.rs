@@ -12,7 +12,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Snapshot};
 use mintmark_state::testing::*;
 use mintmark_state::{
-    FORMAT_FIRST, FORMAT_NEWEST, FORMAT_WITHDRAWALS, SnapshotError, State, is_known_command,
+    FORMAT_FIRST, FORMAT_NEWEST, FORMAT_RELEASE_0_3, SnapshotError, State, is_known_command,
 };
 use prost::Message as _;
 
@@ -322,7 +322,7 @@ fn refusals_across_formats(cluster: &mut TestCluster) -> (Vec<Command>, Vec<Comm
         (0, create.clone()),
         (1, create.clone()),
         (2, ban.clone()),
-        (0, raise(FORMAT_WITHDRAWALS)),
+        (0, raise(FORMAT_RELEASE_0_3)),
         (1, create.clone()),
         (2, ban.clone()),
         (3, create),
@@ -344,7 +344,7 @@ fn refusals_across_formats(cluster: &mut TestCluster) -> (Vec<Command>, Vec<Comm
 #[test]
 fn refusals_are_stored_as_text_by_format_4_and_without_words_by_format_5() {
     let mut cluster = TestCluster::with_authorities();
-    cluster.accept(server_actor(1), raise(FORMAT_WITHDRAWALS - 1));
+    cluster.accept(server_actor(1), raise(FORMAT_RELEASE_0_3 - 1));
     let start = (cluster.state.clone(), cluster.index);
     let (log, answers) = refusals_across_formats(&mut cluster);
 

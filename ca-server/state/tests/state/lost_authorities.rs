@@ -6,7 +6,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, LogKey};
 use mintmark_state::testing::*;
-use mintmark_state::{FORMAT_NEWEST, FORMAT_WITHDRAWALS};
+use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3};
 use mintmark_tlog::note::NoteSigner;
 
 /// Sequence of a bundle from the time that is lost.
@@ -98,7 +98,7 @@ fn what_was_forgotten_on_purpose_does_not_come_back() {
 
 #[test]
 fn nothing_comes_back_without_a_restore_or_in_an_earlier_format() {
-    let (mut cluster, lost) = restored(FORMAT_WITHDRAWALS - 1, &["x1"]);
+    let (mut cluster, lost) = restored(FORMAT_RELEASE_0_3 - 1, &["x1"]);
     assert_eq!(
         cluster.state.epoch_start().unwrap().denied_authorities,
         Vec::<String>::new()

@@ -9,7 +9,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, BundleEndpoint, LogKey};
 use mintmark_state::rotation::{RotationStep, due_steps};
 use mintmark_state::testing::*;
-use mintmark_state::{BUNDLE_POLLERS_MAX, FORMAT_GUARDS, FORMAT_WITHDRAWALS, State};
+use mintmark_state::{BUNDLE_POLLERS_MAX, FORMAT_GUARDS, FORMAT_RELEASE_0_3, State};
 use mintmark_tlog::note::NoteSigner;
 
 const X509: AuthorityKind = AuthorityKind::X509;
@@ -116,7 +116,7 @@ fn the_expected_end_of_a_rotation_includes_the_wait_from_the_start() {
 
 #[test]
 fn before_the_upgrade_is_finished_a_rotation_waits_if_the_cluster_federates() {
-    let mut cluster = cluster_of_format(FORMAT_WITHDRAWALS);
+    let mut cluster = cluster_of_format(FORMAT_RELEASE_0_3);
     cluster.refuse(server_actor(1), poll("192.0.2.1"), Refusal::Format);
     let federation = PutFederation {
         trust_domain: "partner.test".to_owned(),

@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Checkpoint, LogKey, WitnessMode, Witnessing};
 use mintmark_state::testing::*;
-use mintmark_state::{Event, FORMAT_WITHDRAWALS, FORMAT_WITNESSES, MissingQuorumEffect, State};
+use mintmark_state::{Event, FORMAT_RELEASE_0_3, FORMAT_WITNESSES, MissingQuorumEffect, State};
 use mintmark_tlog::cosignature::WitnessSigner;
 use mintmark_tlog::note::{NoteSigner, SignedNote};
 
@@ -41,7 +41,7 @@ fn keys_with_ml_dsa_wait_until_every_server_knows_them() {
     let policy = format!("witness w1 {} http://w1\nquorum w1\n", signer.key());
     let change = change(None, Some(policy.into_bytes()));
     cluster.refuse(local_actor(), change.clone(), Refusal::Invalid);
-    let format = FORMAT_WITHDRAWALS;
+    let format = FORMAT_RELEASE_0_3;
     cluster.accept(local_actor(), Body::RaiseFormat(RaiseFormat { format }));
     cluster.accept(local_actor(), change);
     let note = signer.cosign(&sign(&mut cluster), 1_000).unwrap().1;

@@ -12,24 +12,6 @@ use crate::workload::{
     control_groups::{PodContainer, strip_uid_separators},
 };
 
-/// The names of the selectors.
-pub const SELECTOR_NAMES: [&str; 14] = [
-    "ns",
-    "sa",
-    "container-name",
-    "container-image",
-    "node-name",
-    "pod-label",
-    "pod-owner",
-    "pod-owner-uid",
-    "pod-uid",
-    "pod-name",
-    "pod-image",
-    "pod-image-count",
-    "pod-init-image",
-    "pod-init-image-count",
-];
-
 /// Selector names and values.
 pub type SelectorValues = Vec<(&'static str, String)>;
 

@@ -9,6 +9,7 @@ use std::sync::{
 use axum::{Json, Router, http::HeaderMap, routing::get};
 use futures_util::future::join_all;
 use http::{StatusCode, header::AUTHORIZATION};
+use mintmark_identity::workload_selectors::K8S_SELECTOR_NAMES;
 use mintmark_runtime::{
     testing::{FakeKubernetesApi, MemoryHost},
     tls::web::CertificateChecks,
@@ -170,7 +171,7 @@ async fn a_process_in_a_pod_has_the_selectors_that_spire_gives() {
     assert_eq!(selector_texts(&attested), expected);
     for selector in &attested.selectors {
         let (name, _) = selector.value().split_once(':').unwrap();
-        assert!(SELECTOR_NAMES.contains(&name), "{selector}");
+        assert!(K8S_SELECTOR_NAMES.contains(&name), "{selector}");
     }
     node.put(PID, UID, "b");
     let init = selector_texts(&node.attest(PID).await);

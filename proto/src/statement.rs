@@ -1,4 +1,5 @@
-//! Fetches and verifies statements of the trust-domain key, which give an agent a bundle when it cannot verify servers.
+//! Fetches and verifies statements of the trust-domain key, which give an agent or client a bundle when it cannot
+//! verify servers.
 //!
 //! No content is used until both signatures, the nonce, the trust domain and the position are verified.
 
@@ -12,27 +13,32 @@ use mintmark_identity::{
     svid::x509::CaCertificate,
     trust_domain::TrustDomain,
 };
-use mintmark_proto::mintmark::agent::v1::{
-    GetStatementRequest, GetStatementResponse, Statement, agent_client::AgentClient,
-};
 use prost::Message;
 use tonic::{Status, transport::Channel};
 
-use crate::code;
+use crate::code::Code;
+use crate::mintmark::agent::v1::{
+    GetStatementRequest, GetStatementResponse, Statement, agent_client::AgentClient,
+};
 
+/// The agent's error code for a missing trust anchor.
+pub const NO_TRUST_ANCHOR: Code = Code::new(2022);
+/// The agent's error code for a statement that did not verify.
+pub const STATEMENT_REFUSED: Code = Code::new(2023);
 /// Maximum statement size, with ample room for a bundle.
 const RESPONSE_MAX: usize = 1 << 20;
 
 /// The reason for rejecting a statement.
 #[derive(Debug, thiserror::Error)]
 pub enum StatementError {
+    /// The request failed.
     #[error("no server gave a statement")]
     NoAnswer(#[from] Status),
     /// It is not signed by the trust-domain key.
-    #[error("{}: the statement is not trusted", code::STATEMENT_REFUSED)]
+    #[error("{}: the statement is not trusted", STATEMENT_REFUSED)]
     InvalidSignature(#[source] signed::StatementError),
     /// The signature is valid, but the content is not.
-    #[error("{}: the statement is not trusted: {reason}", code::STATEMENT_REFUSED)]
+    #[error("{}: the statement is not trusted: {reason}", STATEMENT_REFUSED)]
     Refused {
         /// The check that failed.
         reason: &'static str,
@@ -40,14 +46,14 @@ pub enum StatementError {
     /// It is older than the agent's state.
     #[error(
         "{}: the statement is older than what this agent has seen",
-        code::STATEMENT_REFUSED
+        STATEMENT_REFUSED
     )]
     Outdated,
     /// The bundle has expired, and there is no pin to verify a statement against.
     #[error(
         "{}: every authority in the trust bundle has expired, the last one at {until}: put a new bundle \
          (`mintmark bundle show` on a server) where trust_bundle_path says, and restart the agent",
-        code::NO_TRUST_ANCHOR
+        NO_TRUST_ANCHOR
     )]
     TrustBundleExpired {
         /// Expiry of the last authority.
@@ -59,6 +65,7 @@ pub enum StatementError {
 }
 
 impl StatementError {
+    /// Returns the error for a correctly signed statement that fails a check.
     #[must_use]
     pub const fn refused(reason: &'static str) -> Self {
         Self::Refused { reason }

@@ -17,7 +17,10 @@ use mintmark_identity::{
 };
 
 use super::*;
-use crate::testing::{at_second, test_trust_domain};
+
+fn test_trust_domain() -> TrustDomain {
+    "example.org".parse().unwrap()
+}
 
 struct Server {
     key: AuthorityKey,
@@ -61,7 +64,7 @@ impl Server {
 }
 
 fn certificate(key: &AuthorityKey) -> Vec<u8> {
-    let validity = Validity::issued_at(at_second(100), Duration::from_secs(9_000));
+    let validity = Validity::issued_at(Timestamp::from_unix_secs(100), Duration::from_secs(9_000));
     let serial = Serial::draw(&SystemEntropy);
     self_signed_authority(
         &test_trust_domain(),

@@ -1,0 +1,50 @@
+//! Parses the bundle that an operator supplies for a federation partner, and recognises when a new one is needed.
+
+use crate::bundle::document::SkippedKey;
+use crate::bundle::{Bundle, BundleCertificate};
+use crate::pem;
+use crate::trust_domain::TrustDomain;
+
+/// Parses PEM certificates or a SPIFFE bundle document, and also returns the document's unusable keys.
+///
+/// # Errors
+/// If the text is in neither format, or has no usable keys.
+pub fn parse_bundle(
+    trust_domain: &TrustDomain,
+    text: &str,
+) -> Result<(Bundle, Vec<SkippedKey>), String> {
+    if text.trim_start().starts_with('{') {
+        let read = Bundle::from_document(trust_domain, text.as_bytes());
+        let (bundle, skipped) = read.map_err(|error| error.to_string())?;
+        return match (bundle.is_empty(), skipped.first()) {
+            (true, Some(key)) => Err(format!("no key in it can be used: {}", key.reason)),
+            (true, None) => Err("it has no keys".to_owned()),
+            _ => Ok((bundle, skipped)),
+        };
+    }
+    let certificates = pem::parse_certificates(text.as_bytes()).map_err(|e| e.to_string())?;
+    if certificates.is_empty() {
+        return Err("it is neither a SPIFFE bundle nor PEM certificates".to_owned());
+    }
+    let mut bundle = Bundle::empty(trust_domain.clone());
+    for certificate in certificates {
+        let anchor = BundleCertificate::parse(&certificate);
+        bundle.x509.push(anchor.map_err(|error| error.to_string())?);
+    }
+    Ok((bundle, Vec::new()))
+}
+
+/// Returns true if a recorded problem means that retries fail until an operator supplies a new bundle or CA.
+///
+/// The state stores problems as text, also those from servers of earlier releases.
+#[must_use]
+pub fn is_trust_problem(problem: &str) -> bool {
+    const MARKERS: [&str; 5] = [
+        "UnknownIssuer",
+        "BadSignature",
+        "Svid(Signature)",
+        "an older bundle",
+        "there is no bundle of",
+    ];
+    MARKERS.iter().any(|marker| problem.contains(marker))
+}
