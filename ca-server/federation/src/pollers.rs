@@ -1,0 +1,43 @@
+//! Records the clients of the bundle endpoint in the replicated state, where they delay the activation of authorities.
+//!
+//! Serving the bundle never waits for the log. A request that is not recorded is made up for by the client's next one.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use mintmark_consensus::Consensus;
+use mintmark_identity::clock::Clock;
+use mintmark_proto::mintmark::raft::v1::{Actor, RecordBundlePoll, command};
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::task::Tasks;
+use mintmark_state::BUNDLE_POLLERS_MAX;
+use tokio::sync::mpsc;
+
+/// Starts the task that records pollers, and returns its queue.
+pub(super) fn spawn_poll_recorder(
+    consensus: Consensus,
+    clock: Arc<dyn Clock>,
+    tasks: &Tasks,
+) -> mpsc::Sender<IpAddr> {
+    let (queue, mut polls) = mpsc::channel::<IpAddr>(BUNDLE_POLLERS_MAX);
+    let record = async move {
+        while let Some(address) = polls.recv().await {
+            let now = clock.now();
+            if !consensus.read(|state| state.should_record_bundle_poll(address, now)) {
+                continue;
+            }
+            let address = address.to_string();
+            let body = command::Body::RecordBundlePoll(RecordBundlePoll { address });
+            let actor = Actor::server(consensus.node_id());
+            if let Err(error) = consensus.propose(body, actor, None).await {
+                let error = describe_with_causes(&error);
+                tracing::debug!(error, "failed to record a client of the bundle endpoint");
+            }
+        }
+    };
+    let cancellation = tasks.cancellation_token();
+    tasks.spawn("bundle pollers", async move {
+        cancellation.run_until_cancelled(record).await;
+    });
+    queue
+}

@@ -1,0 +1,160 @@
+//! Reports on custom resources: statistics in their status, and an event if there is a problem.
+//!
+//! A status is written only when it changes.
+
+use std::collections::BTreeMap;
+
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::host::Host;
+use mintmark_runtime::kubernetes::KubernetesClient;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::view::{EntryOutcome, KubernetesView};
+use super::{GROUP, OutcomesByOwner};
+use crate::events::{EventSubject, record_warning};
+use crate::objects::ObjectMetadata;
+
+const API_VERSION: &str = "spire.spiffe.io/v1alpha1";
+
+/// The last reported status of each resource, by UID.
+#[derive(Debug, Default)]
+pub struct ResourceStatuses(BTreeMap<String, WrittenStatus>);
+
+#[derive(Debug, Default, PartialEq)]
+struct WrittenStatus {
+    status: Value,
+    problem: Option<String>,
+}
+
+/// The outcomes of one resource, summed over all owners.
+#[derive(Debug, Default)]
+struct ResourceCounts<'a> {
+    wanted: usize,
+    masked: usize,
+    failed: usize,
+    refused: usize,
+    problem: Option<&'a str>,
+}
+
+impl<'a> ResourceCounts<'a> {
+    fn add(&mut self, outcome: &'a EntryOutcome) {
+        let (count, problem) = match outcome {
+            EntryOutcome::Desired => (&mut self.wanted, None),
+            EntryOutcome::MaskedByOtherResource => (&mut self.masked, None),
+            EntryOutcome::Failed(problem) => (&mut self.failed, Some(problem)),
+            EntryOutcome::Refused(problem) => (&mut self.refused, Some(problem)),
+        };
+        *count += 1;
+        self.problem = self.problem.or(problem.map(String::as_str));
+    }
+}
+
+/// The API names of a resource kind.
+struct ResourceKind {
+    kind: &'static str,
+    plural: &'static str,
+}
+
+const SPIFFE_ID: ResourceKind = ResourceKind {
+    kind: "ClusterSPIFFEID",
+    plural: "clusterspiffeids",
+};
+const STATIC_ENTRY: ResourceKind = ResourceKind {
+    kind: "ClusterStaticEntry",
+    plural: "clusterstaticentries",
+};
+
+impl ResourceStatuses {
+    /// Writes the statuses that have changed.
+    pub async fn write_changed(
+        &mut self,
+        api: &KubernetesClient,
+        host: &Host,
+        view: &KubernetesView,
+        outcomes: &OutcomesByOwner,
+    ) {
+        let mut counts: BTreeMap<&str, ResourceCounts<'_>> = BTreeMap::new();
+        for (by, outcome) in outcomes.values().flatten() {
+            counts.entry(by).or_default().add(outcome);
+        }
+        for (uid, resource) in view.cluster_spiffe_ids.iter() {
+            let counts = counts.remove(uid.as_str()).unwrap_or_default();
+            let (selected, ignored) = view.count_selected_and_ignored_namespaces(resource);
+            let status = json!({"stats": {
+                "namespacesSelected": selected,
+                "namespacesIgnored": ignored,
+                "podsSelected": counts.wanted + counts.masked + counts.failed + counts.refused,
+                "podEntryRenderFailures": counts.failed,
+                "entriesMasked": counts.masked,
+                "entriesToSet": counts.wanted + counts.refused,
+                "entryFailures": counts.refused,
+            }});
+            let problem = resource.rule.as_ref().err().map(String::as_str);
+            let problem = problem.or(counts.problem).map(str::to_owned);
+            let next = WrittenStatus { status, problem };
+            self.write_one(api, host, &SPIFFE_ID, &resource.metadata, next)
+                .await;
+        }
+        for (uid, resource) in view.static_entries.iter() {
+            let counts = counts.remove(uid.as_str()).unwrap_or_default();
+            let status = json!({
+                "rendered": counts.failed == 0,
+                "masked": counts.masked > 0,
+                "set": counts.wanted > 0,
+            });
+            let problem = counts.problem.map(str::to_owned);
+            let next = WrittenStatus { status, problem };
+            self.write_one(api, host, &STATIC_ENTRY, &resource.metadata, next)
+                .await;
+        }
+    }
+
+    async fn write_one(
+        &mut self,
+        api: &KubernetesClient,
+        host: &Host,
+        kind: &ResourceKind,
+        metadata: &ObjectMetadata,
+        next: WrittenStatus,
+    ) {
+        let told = self.0.entry(metadata.uid.clone()).or_default();
+        if *told == next {
+            return;
+        }
+        let ResourceKind { kind, plural } = kind;
+        let name = &metadata.name;
+        if told.status != next.status {
+            let object = json!({
+                "apiVersion": API_VERSION,
+                "kind": kind,
+                "metadata": {"name": name},
+                "status": next.status,
+            });
+            let path = format!("{GROUP}/{plural}/{name}/status");
+            if let Err(error) = api.apply::<IgnoredAny>(&path, &object).await {
+                let error = describe_with_causes(&error);
+                tracing::warn!(
+                    kind,
+                    name,
+                    error,
+                    "the status of a resource cannot be written"
+                );
+                return;
+            }
+        }
+        if let Some(problem) = next
+            .problem
+            .as_ref()
+            .filter(|_| told.problem != next.problem)
+        {
+            let subject = EventSubject {
+                api_version: API_VERSION,
+                kind,
+                metadata,
+            };
+            record_warning(api, &subject, "NoRegistrationEntry", problem, host).await;
+        }
+        *told = next;
+    }
+}

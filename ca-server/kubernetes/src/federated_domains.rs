@@ -1,0 +1,451 @@
+//! Reconciles federation relationships with `ClusterFederatedTrustDomain` resources.
+//!
+//! A relationship that an operator has created, changed or removed is left alone, and an event on the resource reports
+//! the conflict. `federation` fetches the bundles.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use mintmark_consensus::Consensus;
+use mintmark_consensus::ProposeError;
+use mintmark_identity::bundle::Bundle;
+use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
+use mintmark_identity::partner_bundle::parse_bundle;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::mintmark::raft::v1::actor::Source;
+use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
+use mintmark_runtime::host::Host;
+use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
+use mintmark_state::State;
+use serde::Deserialize;
+
+use super::deletion_brake::DeletionBrake;
+use super::entries::settings::EntrySettings;
+use super::events::{EventSubject, record_warning};
+use super::object_stream::stream_objects;
+use super::objects::ObjectMetadata;
+use super::settings::ClusterName;
+use crate::resource_actor::resource_actor;
+
+const PATH: &str = "/apis/spire.spiffe.io/v1alpha1/clusterfederatedtrustdomains";
+/// Interval between full resyncs.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The federation controller of one Kubernetes cluster.
+#[derive(Debug)]
+pub struct FederationReconciler {
+    host: Host,
+    consensus: Consensus,
+    api: KubernetesClient,
+    /// The `managed_by` value of the relationships that this controller owns.
+    manager: String,
+    settings: EntrySettings,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct FederatedDomainResource {
+    metadata: ObjectMetadata,
+    spec: FederatedDomainSpec,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct FederatedDomainSpec {
+    trust_domain: String,
+    #[serde(rename = "bundleEndpointURL")]
+    bundle_endpoint_url: String,
+    bundle_endpoint_profile: ProfileSpec,
+    trust_domain_bundle: String,
+    class_name: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct ProfileSpec {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(rename = "endpointSPIFFEID")]
+    endpoint_spiffe_id: String,
+}
+
+/// The relationship that a resource describes.
+struct WantedFederation {
+    trust_domain: TrustDomain,
+    endpoint: BundleEndpoint,
+    /// The initial bundle.
+    bundle: Option<Bundle>,
+}
+
+impl FederatedDomainSpec {
+    fn read(&self) -> Result<WantedFederation, String> {
+        let trust_domain = TrustDomain::from_id_or_name(&self.trust_domain);
+        let trust_domain = trust_domain.map_err(|error| format!("trustDomain: {error}"))?;
+        let url = EndpointUrl::parse(&self.bundle_endpoint_url);
+        let url = url.map_err(|error| format!("bundleEndpointURL {error}"))?;
+        let profile = match self.bundle_endpoint_profile.kind.as_str() {
+            "https_web" => EndpointProfile::HttpsWeb,
+            "https_spiffe" => {
+                let id = SpiffeId::parse(&self.bundle_endpoint_profile.endpoint_spiffe_id);
+                EndpointProfile::HttpsSpiffe(
+                    id.map_err(|error| format!("endpointSPIFFEID: {error}"))?,
+                )
+            }
+            other => {
+                return Err(format!(
+                    "bundleEndpointProfile.type is {other:?}, but https_web or https_spiffe is needed"
+                ));
+            }
+        };
+        let bundle = match self.trust_domain_bundle.as_str() {
+            "" => None,
+            text => Some(
+                parse_bundle(&trust_domain, text)
+                    .map(|(bundle, _)| bundle)
+                    .map_err(|problem| format!("trustDomainBundle: {problem}"))?,
+            ),
+        };
+        Ok(WantedFederation {
+            trust_domain,
+            endpoint: BundleEndpoint { url, profile },
+            bundle,
+        })
+    }
+}
+
+impl FederationReconciler {
+    #[must_use]
+    pub fn new(
+        host: Host,
+        consensus: Consensus,
+        api: KubernetesClient,
+        cluster: &ClusterName,
+        settings: EntrySettings,
+    ) -> Self {
+        Self {
+            host,
+            consensus,
+            api,
+            manager: format!("k8s/{}", cluster.as_str()),
+            settings,
+        }
+    }
+
+    /// Runs the controller. Never returns.
+    pub async fn run(&self) {
+        let host = &self.host;
+        let what = "ClusterFederatedTrustDomains";
+        let list = || stream_objects::<FederatedDomainResource>(host, &self.api, PATH, "", what);
+        let mut changes = list();
+        let mut known: Option<BTreeMap<String, FederatedDomainResource>> = None;
+        let (mut told, mut brake) = (BTreeMap::new(), DeletionBrake::default());
+        let mut look = tokio::time::interval(RESYNC_INTERVAL);
+        let mut has_new_list = false;
+        loop {
+            tokio::select! {
+                Some(change) = changes.next() => {
+                    has_new_list |= matches!(change, ObjectChange::Snapshot(_));
+                    update(&mut known, change);
+                }
+                () = brake.wait_until_due() => (changes, known) = (list(), None),
+                _ = look.tick() => {}
+            }
+            // Before the initial list, every relationship would appear to have been deleted.
+            if let Some(known) = &known
+                && self.consensus.read_index().await.is_ok()
+            {
+                let ours = known.values();
+                let ours = ours.filter(|one| self.settings.is_our_class(&one.spec.class_name));
+                let ours: Vec<_> = ours.collect();
+                self.put_all(&ours, &mut told).await;
+                let is_new_list = std::mem::take(&mut has_new_list);
+                self.remove_others(&ours, is_new_list, &mut brake).await;
+            }
+        }
+    }
+
+    async fn put_all(
+        &self,
+        resources: &[&FederatedDomainResource],
+        told: &mut BTreeMap<String, String>,
+    ) {
+        for resource in resources {
+            let outcome = match resource.spec.read() {
+                Ok(wanted) => self.put(wanted).await,
+                Err(problem) => Err(problem),
+            };
+            let problem = outcome.err().unwrap_or_default();
+            let last = told.insert(resource.metadata.uid.clone(), problem.clone());
+            if !problem.is_empty() && last.as_ref() != Some(&problem) {
+                let subject = EventSubject {
+                    api_version: "spire.spiffe.io/v1alpha1",
+                    kind: "ClusterFederatedTrustDomain",
+                    metadata: &resource.metadata,
+                };
+                record_warning(&self.api, &subject, "NotFederated", &problem, &self.host).await;
+            }
+        }
+    }
+
+    /// Ends the relationships that no resource names. An invalid resource keeps its relationship, because creating it
+    /// again would go back to the resource's initial bundle.
+    async fn remove_others(
+        &self,
+        resources: &[&FederatedDomainResource],
+        is_new_list: bool,
+        brake: &mut DeletionBrake<TrustDomain>,
+    ) {
+        let mut gone: BTreeSet<TrustDomain> = self.consensus.read(|state| {
+            let all = state.federated_domains();
+            let managed = all.filter(|domain| domain.record().managed_by == self.manager);
+            managed.map(|one| one.trust_domain().clone()).collect()
+        });
+        let total = gone.len();
+        let names = resources.iter().map(|one| &one.spec.trust_domain);
+        for domain in names.filter_map(|name| TrustDomain::from_id_or_name(name).ok()) {
+            gone.remove(&domain);
+            brake.release(&domain);
+        }
+        if is_new_list {
+            brake.check_list(gone.clone(), total, "federations");
+        }
+        gone.retain(|domain| !brake.holds(domain));
+        for trust_domain in gone {
+            let remove = RemoveFederation {
+                trust_domain: trust_domain.to_string(),
+                managed_by: self.manager.clone(),
+                ..RemoveFederation::default()
+            };
+            let _tried_again = self.propose(command::Body::RemoveFederation(remove)).await;
+        }
+    }
+
+    async fn put(&self, wanted: WantedFederation) -> Result<(), String> {
+        let is_there = |state: &State| {
+            let known = state.federated_domain(&wanted.trust_domain);
+            // Bundles are not compared: the resource only provides the initial one.
+            known.is_some_and(|known| {
+                known.record().managed_by == self.manager
+                    && known.endpoint() == Some(&wanted.endpoint)
+            })
+        };
+        if self.consensus.read(is_there) {
+            return Ok(());
+        }
+        // Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
+        let bundle = self.consensus.read(|state| {
+            state.check_limited_federation(Source::Kubernetes)?;
+            let known = state.federated_domain(&wanted.trust_domain);
+            let is_current = |bundle: &Bundle| !known.is_some_and(|known| known.supersedes(bundle));
+            Ok::<_, String>(wanted.bundle.filter(is_current))
+        })?;
+        let put = PutFederation {
+            trust_domain: wanted.trust_domain.to_string(),
+            endpoint: Some((&wanted.endpoint).into()),
+            bundle: bundle.map(|one| one.to_document()).unwrap_or_default(),
+            managed_by: self.manager.clone(),
+            ..PutFederation::default()
+        };
+        self.propose(command::Body::PutFederation(put)).await
+    }
+
+    /// Proposes a change, and returns the reason if the state rejects it. A failed proposal is retried on the next
+    /// pass.
+    async fn propose(&self, body: command::Body) -> Result<(), String> {
+        let actor = resource_actor(&self.consensus, self.settings.allow_roles);
+        match self.consensus.propose(body, actor, None).await {
+            Ok(proposed) if proposed.result.refusal() != Refusal::Unspecified => {
+                Err(proposed.result.detail)
+            }
+            Ok(_) => Ok(()),
+            Err(ProposeError::Format(refusal)) => Err(refusal.to_string()),
+            Err(error) => {
+                tracing::debug!(%error, "a federation of a Kubernetes resource is not changed yet");
+                Ok(())
+            }
+        }
+    }
+}
+
+fn update(
+    known: &mut Option<BTreeMap<String, FederatedDomainResource>>,
+    change: ObjectChange<FederatedDomainResource>,
+) {
+    let pair = |one: FederatedDomainResource| (one.metadata.uid.clone(), one);
+    match (change, known) {
+        (ObjectChange::Snapshot(all), known) => *known = Some(all.into_iter().map(pair).collect()),
+        (ObjectChange::Upserted(one), Some(known)) => known.extend([pair(one)]),
+        (ObjectChange::Deleted(one), Some(known)) => {
+            known.remove(&one.metadata.uid);
+        }
+        (_, None) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_identity::bundle::BundleCertificate;
+    use mintmark_proto::mintmark::approval::v1::ApprovalRule;
+    use mintmark_proto::mintmark::raft::v1::{ChangeApprovalRule, EnableGovernance};
+    use mintmark_proto::mintmark::state::v1::Role;
+    use serde_json::json;
+
+    use super::*;
+    use crate::deletion_brake::CONFIRMATION_DELAY;
+    use crate::settings::RawKubernetes;
+    use crate::testing::TestCluster;
+    use mintmark_state::testing::{grant, key_material};
+
+    fn start_reconciler(cluster: &TestCluster) {
+        let raw = RawKubernetes {
+            entries: Some(Default::default()),
+            ..RawKubernetes::default()
+        };
+        let settings = raw.check(&mut |_, _| {});
+        let server = &cluster.server;
+        let (name, entries) = (&settings.cluster, settings.entries.clone().unwrap());
+        let job = FederationReconciler::new(
+            server.host.clone(),
+            server.consensus.clone(),
+            cluster.api.clone(),
+            name,
+            entries,
+        );
+        server
+            .tasks
+            .spawn("federations", async move { job.run().await });
+    }
+
+    fn bundle_document(sequence: u64) -> String {
+        let mut bundle = Bundle::empty(TrustDomain::parse("partner.test").unwrap());
+        let certificate = BundleCertificate::parse(&key_material(1).certificate);
+        bundle.x509.push(certificate.unwrap());
+        bundle.sequence = Some(sequence);
+        String::from_utf8(bundle.to_document()).unwrap()
+    }
+
+    fn partner_resource(url: &str, sequence: u64) -> serde_json::Value {
+        json!({"metadata": {"uid": "partner"}, "spec": {
+            "trustDomain": "partner.test",
+            "bundleEndpointURL": url,
+            "bundleEndpointProfile": {"type": "https_web"},
+            "trustDomainBundle": bundle_document(sequence),
+        }})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_edited_resource_never_brings_back_an_older_bundle() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        let path = format!("{PATH}/partner");
+        for (url, sequence) in [
+            ("https://a.test/", 30),
+            ("no URL", 5),
+            ("https://b.test/", 5),
+        ] {
+            cluster.objects.put(&path, partner_resource(url, sequence));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let stored = |state: &State| state.federated_domains().next().cloned();
+        let stored = cluster.server.consensus.read(stored).unwrap();
+        assert_eq!(
+            stored.endpoint().unwrap().url,
+            EndpointUrl::parse("https://b.test/").unwrap()
+        );
+        assert_eq!(stored.bundle().unwrap().sequence, Some(30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resource_does_not_federate_while_approvals_are_enabled() {
+        let cluster = TestCluster::new().await;
+        let first = Some(grant(0, &["group:admins"], Role::Admin, "/"));
+        let rule = ApprovalRule {
+            approvals: 1,
+            ..ApprovalRule::default()
+        };
+        let change = ChangeApprovalRule {
+            rule: Some(rule),
+            ..ChangeApprovalRule::default()
+        };
+        for body in [
+            command::Body::EnableGovernance(EnableGovernance { first }),
+            command::Body::ChangeApprovalRule(change),
+        ] {
+            assert_eq!(cluster.server.apply(body).await.detail, "");
+        }
+        start_reconciler(&cluster);
+        let resource = partner_resource("https://a.test/", 1);
+        cluster.objects.put(&format!("{PATH}/partner"), resource);
+        let message = cluster.warning_about("partner").await;
+        assert!(message.contains("federation accept"), "{message}");
+        let count = |state: &State| state.federated_domains().len();
+        assert_eq!(cluster.server.consensus.read(count), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_list_ends_federations_only_after_a_second_list() {
+        let cluster = TestCluster::new().await;
+        let name = RawKubernetes::default().check(&mut |_, _| {}).cluster;
+        let put = PutFederation {
+            trust_domain: "partner.test".to_owned(),
+            bundle: bundle_document(1).into_bytes(),
+            managed_by: format!("k8s/{}", name.as_str()),
+            ..PutFederation::default()
+        };
+        cluster
+            .server
+            .apply(command::Body::PutFederation(put))
+            .await;
+        start_reconciler(&cluster);
+        for expected in [1, 0] {
+            tokio::time::sleep(CONFIRMATION_DELAY * 2 / 3).await;
+            let count = |state: &State| state.federated_domains().len();
+            assert_eq!(cluster.server.consensus.read(count), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_resource_begins_and_ends_a_federation_that_no_operator_has() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        let server = &cluster.server;
+        let path = format!("{PATH}/partner");
+        let partner = json!({"spec": {
+            "trustDomain": "partner.test",
+            "bundleEndpointURL": "https://partner.test/bundle",
+            "bundleEndpointProfile": {"type": "https_web"},
+        }});
+        let count = |state: &State| state.federated_domains().len();
+        let wait_for = async |wanted: usize| {
+            let mut applied = server.consensus.watch_position();
+            while server.consensus.read(count) != wanted {
+                applied.changed().await.unwrap();
+            }
+        };
+        cluster.objects.put(&path, partner.clone());
+        wait_for(1).await;
+        cluster.objects.delete(&path);
+        wait_for(0).await;
+        cluster.objects.put(&path, partner.clone());
+        wait_for(1).await;
+
+        let remove = RemoveFederation {
+            trust_domain: "partner.test".to_owned(),
+            ..RemoveFederation::default()
+        };
+        cluster
+            .server
+            .apply(command::Body::RemoveFederation(remove))
+            .await;
+        let ended = cluster.objects.wait_for("/api/v1/events", |event| {
+            Some(event.pointer("/message")?.as_str()?.to_owned())
+        });
+        let message = ended.await;
+        assert!(message.contains("partner.test"), "{message}");
+        assert_eq!(server.consensus.read(count), 0);
+    }
+}

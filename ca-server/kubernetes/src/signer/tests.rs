@@ -1,0 +1,216 @@
+//! A kubelet asks, and the signer answers or says why not.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mintmark_identity::pem;
+use mintmark_proto::mintmark::raft::v1::{AttestNode, BanAgent, actor, command};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::testing::{POD_PATH, TestCluster, pod};
+
+const REQUEST_PATH: &str = "/apis/certificates.k8s.io/v1/namespaces/shop/podcertificaterequests/r1";
+
+/// A cluster whose signer runs.
+async fn cluster() -> TestCluster {
+    let cluster = TestCluster::new().await;
+    let raw = crate::settings::RawKubernetes {
+        cluster: Some("prod".to_owned()),
+        ..Default::default()
+    };
+    let settings = raw.check(&mut |_, _| {});
+    let name = "example.org/spiffe".parse().unwrap();
+    let signer = PodCertificateSigner {
+        host: cluster.server.host.clone(),
+        consensus: cluster.server.consensus.clone(),
+        issuer: PodIssuer {
+            issuer: Arc::clone(&cluster.server.signer.issuer),
+            count_issued: Arc::new(|_| {}),
+        },
+        api: cluster.api.clone(),
+        cluster: settings.cluster,
+        name,
+    };
+    let tasks = cluster.server.tasks.clone();
+    tasks.spawn("signer", async move { signer.run().await });
+    cluster
+}
+
+fn request(key: &KeyPair) -> Value {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    let csr = params.serialize_request(key).unwrap();
+    json!({"spec": {
+        "signerName": "example.org/spiffe",
+        "podName": "web-1",
+        "podUID": "pod-uid",
+        "serviceAccountName": "web",
+        "nodeName": "node1",
+        "nodeUID": "node-uid",
+        "maxExpirationSeconds": 86_400,
+        "stubPKCS10Request": STANDARD.encode(csr.der()),
+    }})
+}
+
+async fn answer(cluster: &TestCluster) -> Value {
+    let found = |request: &Value| request.get("status").cloned();
+    let waiting = cluster.objects.wait_for(ALL, found);
+    tokio::time::timeout(Duration::from_secs(90), waiting)
+        .await
+        .unwrap()
+}
+
+const ALL: &str = request::REQUESTS_PATH;
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_gets_the_identity_that_its_entry_gives() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    let selectors = ["k8s:ns:shop", "k8s:pod-label:app:web"];
+    cluster.create("web", "/nodes", "/web", &selectors).await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+
+    let status = answer(&cluster).await;
+    assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
+    let chain = status["certificateChain"].as_str().unwrap();
+    let chain = pem::parse_certificates(chain.as_bytes()).unwrap();
+    let leaf = String::from_utf8_lossy(&chain[0]);
+    assert!(leaf.contains("spiffe://example.org/web"), "{leaf}");
+    let times =
+        ["notBefore", "beginRefreshAt", "notAfter"].map(|name| status[name].as_str().unwrap());
+    assert!(times.is_sorted(), "{times:?}");
+    assert!(
+        times
+            .iter()
+            .all(|time| time.len() == "2026-11-24T11:00:00Z".len()),
+        "{times:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_without_an_entry_is_told_and_gets_its_identity_later() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    let event = cluster
+        .objects
+        .wait_for("/api/v1/events", |event| Some(event.clone()))
+        .await;
+    assert_eq!(event["involvedObject"]["uid"], "pod-uid");
+    assert_eq!(event["reason"], "NoRegistrationEntry");
+    let message = event["message"].as_str().unwrap();
+    assert!(message.contains("k8s:ns:shop and k8s:sa:web"), "{message}");
+    assert!(
+        cluster
+            .objects
+            .get(REQUEST_PATH)
+            .unwrap()
+            .get("status")
+            .is_none()
+    );
+
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+    let status = answer(&cluster).await;
+    assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
+    assert_eq!(cluster.objects.list("/api/v1/events").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_whose_entry_comes_just_after_its_request_gets_no_warning() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    tokio::time::sleep(ENTRY_GRACE / 10).await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+
+    let status = answer(&cluster).await;
+    assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
+    tokio::time::sleep(ENTRY_GRACE * 2).await;
+    assert_eq!(cluster.objects.list("/api/v1/events").len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:sa:web"])
+        .await;
+    let agent = "spiffe://example.org/spire/agent/k8s_psat/prod/node-uid";
+    let attest = command::Body::AttestNode(AttestNode {
+        agent_id: agent.to_owned(),
+        attestation_type: "k8s_psat".to_owned(),
+        csr_spki_sha256: vec![1; 32],
+        can_reattest: true,
+        evidence_sha256: vec![2; 32],
+        ..AttestNode::default()
+    });
+    let attested = cluster.server.propose(actor::Kind::Nobody, attest).await;
+    assert!(attested.node.is_some(), "{}", attested.detail);
+    let agent_id = agent.to_owned();
+    let ban = command::Body::BanAgent(BanAgent { agent_id });
+    cluster.server.apply(ban).await;
+
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    let event = cluster
+        .objects
+        .wait_for("/api/v1/events", |event| Some(event.clone()))
+        .await;
+    assert_eq!(event["reason"], "NoPodCertificate");
+    let message = event["message"].as_str().unwrap();
+    assert!(message.contains("is banned"), "{message}");
+    assert!(message.contains(agent), "{message}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_what_can_never_pass_is_denied() {
+    let cluster = cluster().await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    cluster.objects.put(REQUEST_PATH, request(&key));
+    let status = answer(&cluster).await;
+    assert_eq!(status["conditions"][0]["type"], "Denied");
+    assert_eq!(status["conditions"][0]["reason"], "UnsupportedKeyType");
+    assert_eq!(status.as_object().unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_does_not_fit_its_pod_gets_nothing() {
+    let cluster = cluster().await;
+    cluster.name_nodes().await;
+    cluster
+        .create("web", "/nodes", "/web", &["k8s:ns:shop"])
+        .await;
+    cluster.objects.put(POD_PATH, pod());
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    for (field, value) in [
+        ("podUID", "other"),
+        ("nodeName", "node2"),
+        ("serviceAccountName", "admin"),
+        ("podName", "../../nodes/x"),
+    ] {
+        let mut request = request(&key);
+        request["spec"][field] = json!(value);
+        cluster.objects.put(REQUEST_PATH, request);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let request = cluster.objects.get(REQUEST_PATH).unwrap();
+        assert!(request.get("status").is_none(), "{field}");
+        cluster.objects.delete(REQUEST_PATH);
+    }
+}
