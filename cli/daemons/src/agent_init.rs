@@ -6,21 +6,22 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::output::print_error;
+use mintmark_cli_common::{join_token, record};
+use mintmark_client::connect::{parse_address_flag, send_request, socket_channel};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::installation::{DaemonPaths, Installation};
+use mintmark_client::notice::print_note;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::mintmark::agentadmin::v1::GetStatusRequest;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
+use mintmark_proto::mintmark::agentadmin::v1::{GetStatusRequest, Status};
 use serde::Serialize;
 
-use crate::command::daemon::{self, RunArgs};
-use crate::command::init::server_config_file::write_config;
-use crate::connect::parse_address_flag;
-use crate::connect::{send_request, socket_channel};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::installation::{DaemonPaths, Installation};
-use crate::join_token;
-use crate::output::{print_error, print_note};
-use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
+use crate::daemon::{self, RunArgs};
+use crate::init::server_config_file::write_config;
+use crate::service::{RunMode, SetupArgs, StartingDaemon, print_start_instructions};
 
 /// Arguments of `mintmark agent init`.
 #[derive(Debug, Args)]
@@ -80,21 +81,6 @@ struct Attestation<'a> {
 #[derive(Serialize)]
 struct Cluster<'a> {
     cluster: &'a str,
-}
-
-#[derive(Serialize)]
-struct AgentDocument {
-    id: String,
-    /// Stable names of the node.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    names: Vec<String>,
-    /// Agents on other nodes that share one of these names.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    namesakes: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pid: Option<u32>,
-    configuration: String,
-    workload_socket: String,
 }
 
 /// Runs `mintmark agent init` and returns the exit code.
@@ -199,7 +185,7 @@ fn write(
     })?;
     let servers = args.servers.iter();
     let servers = servers.map(|one| {
-        let port = ca_server::config::checked::DEFAULT_API_PORT;
+        let port = mintmark_proto::header::DEFAULT_API_PORT;
         Ok(parse_address_flag("--server", one, port)?.to_string())
     });
     let file = AgentFile {
@@ -232,43 +218,36 @@ async fn start(
     service.wait_until_ready(args.setup.wait).await?;
     let mut client = AgentAdminClient::new(socket_channel(&context.host, &paths.admin_socket));
     let status = send_request("ask the agent", client.get_status(GetStatusRequest {})).await?;
-    let document = AgentDocument {
-        id: status.agent_id,
-        names: status.node_names,
-        namesakes: status.namesakes,
-        pid: service.pid(),
-        configuration: paths.config.display().to_string(),
-        workload_socket: format!("unix://{}", installation.workload_socket().display()),
-    };
     // Prefer the node name: the agent ID changes on re-attestation.
-    let name = document.names.first();
+    let name = status.node_names.first();
     let next = format!(
         "mintmark entry create --parent-id {} --spiffe-id spiffe://{}/web --selector unix:user:www-data",
-        name.unwrap_or(&document.id),
+        name.unwrap_or(&status.agent_id),
         status.trust_domain
     );
-    let stop = document
-        .pid
-        .map(|pid| format!("{pid}; `kill {pid}` stops it"));
-    let mut fields = vec![("agent", document.id.clone())];
-    fields.extend(name.map(|name| ("permanent name", name.clone())));
-    fields.extend([
-        ("configuration", document.configuration.clone()),
-        ("SPIFFE_ENDPOINT_SOCKET", document.workload_socket.clone()),
-        ("next, on a server", next),
-    ]);
-    fields.extend(stop.map(|stop| ("process", stop)));
-    context.output.print_item(&document, &fields)?;
-    tell_namesakes(&document, &status.trust_domain);
+    let socket = format!("unix://{}", installation.workload_socket().display());
+    let pid = service.pid();
+    context.output.print_record(&record! {
+        "id": status.agent_id => label("agent");
+        "names": status.node_names => omit_empty;
+        _: name.map_or("", String::as_str) => optional_label("permanent name");
+        "namesakes": status.namesakes => omit_empty;
+        "pid": pid => optional;
+        "configuration": paths.config.display().to_string() => label("configuration");
+        "workload_socket": socket => label("SPIFFE_ENDPOINT_SOCKET");
+        _: next => label("next, on a server");
+        _: pid.map(|pid| format!("{pid}; `kill {pid}` stops it")).unwrap_or_default() => optional_label("process");
+    })?;
+    warn_about_duplicate_name(&status);
     Ok(())
 }
 
 /// Warns that another node has the same name, and explains how to resolve it.
-fn tell_namesakes(document: &AgentDocument, trust_domain: &str) {
-    let (Some(name), Some(other)) = (document.names.first(), document.namesakes.first()) else {
+fn warn_about_duplicate_name(status: &Status) {
+    let (Some(name), Some(other)) = (status.node_names.first(), status.namesakes.first()) else {
         return;
     };
-    let id = &document.id;
+    let (id, trust_domain) = (&status.agent_id, &status.trust_domain);
     print_note(&format!(
         "\nwarning: another machine is {name} too, so both get the identities of the entries below this name. On a server:\n\
          if this machine replaces the other one, run `mintmark agent evict {other}`\n\

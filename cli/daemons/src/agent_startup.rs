@@ -5,13 +5,13 @@
 
 use std::ffi::OsString;
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_client::connect::ConnectArgs;
+use mintmark_client::failure::Failure;
 use mintmark_runtime::host::Host;
 
-use crate::command::daemon::{RunArgs, run_agent};
-use crate::connect::ConnectArgs;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{Output, OutputFormat};
+use crate::daemon::{RunArgs, run_agent};
 
 /// Recognizes `agent run --config FILE`, as service units, the Helm chart and `mintmark dev` write it.
 pub fn parse(arguments: &[OsString]) -> Option<RunArgs> {
@@ -28,39 +28,20 @@ pub fn parse(arguments: &[OsString]) -> Option<RunArgs> {
 }
 
 pub async fn run(args: RunArgs) -> Result<u8, Failure> {
-    let context = Context {
-        host: Host::os(),
-        output: Output::new(OutputFormat::Table),
-        args: ConnectArgs::default(),
-    };
+    let context = Context::new(
+        Host::os(),
+        Output::new(OutputFormat::Table),
+        ConnectArgs::default(),
+    );
     run_agent(args, &context).await
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
     use super::*;
-    use crate::args::{Cli, Command};
-    use crate::command::agent::AgentCommand;
 
     fn words(line: &str) -> Vec<OsString> {
         line.split(' ').map(OsString::from).collect()
-    }
-
-    #[test]
-    fn the_shortcut_agrees_with_the_parser() {
-        for line in [
-            "agent run --config a.toml",
-            "agent run --exit-with-parent --config /a.toml",
-        ] {
-            let cli = Cli::try_parse_from(words(&format!("mintmark {line}"))).unwrap();
-            let Command::Agent(AgentCommand::Run(parsed)) = cli.command else {
-                panic!("{line}");
-            };
-            let shortcut = parse(&words(line)).unwrap();
-            assert_eq!(format!("{shortcut:?}"), format!("{parsed:?}"));
-        }
     }
 
     #[test]

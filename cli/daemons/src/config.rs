@@ -5,19 +5,19 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::record;
+use mintmark_client::context::decode_text;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::config::{ConfigError, ConfigFormat, parse};
 use mintmark_runtime::telemetry::check_filter;
-use serde::Serialize;
+use mintmark_svid_files::export;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::export;
-use crate::checklist::{
-    Finding, Severity, agent_files, check_attestor_dependencies, check_server_config, upstream,
-};
-use crate::context::{Context, decode_text};
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::service::DaemonRole;
+use crate::checks::{agent_files, check_attestor_dependencies, check_server_config, upstream};
 
 /// A key that no daemon accepts.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
@@ -54,20 +54,13 @@ pub enum DaemonKindArg {
     Agent,
 }
 
-#[derive(Serialize)]
-struct ConfigCheckResult {
-    file: String,
-    kind: &'static str,
-    warnings: Vec<Finding>,
-}
-
 pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failure> {
     let ConfigCommand::Check { file, kind: given } = command;
     // Read only once, because the file may be a pipe.
     let content = context.read(&file)?;
     if given.is_none() && export::is_export_config(&decode_text(&file, &content)?) {
         export::check(&content, &file, context)?;
-        return report(&file, "export", Vec::new(), context);
+        return report(&file, "export", &[], context);
     }
     let role = kind_of(&content, &file, given)?;
     let mut warnings = match role {
@@ -75,31 +68,23 @@ pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failur
         DaemonRole::Agent => check_agent(&content, &file, context).await?,
     };
     warnings.retain(|finding| finding.severity > Severity::Ok);
-    report(&file, role.name(), warnings, context)
+    report(&file, role.name(), &warnings, context)
 }
 
 fn report(
     file: &Path,
     kind: &'static str,
-    warnings: Vec<Finding>,
+    warnings: &[Finding],
     context: &Context,
 ) -> Result<(), Failure> {
-    let document = ConfigCheckResult {
-        file: file.display().to_string(),
-        kind,
-        warnings,
-    };
-    let fields = [
-        ("file", document.file.clone()),
-        ("kind", document.kind.to_owned()),
-        ("errors", "none".to_owned()),
-    ];
-    context.output.print_item(&document, &fields)?;
+    context.output.print_record(&record! {
+        "file": file.display().to_string() => label("file");
+        "kind": kind => label("kind");
+        "warnings": warnings;
+        _: "none" => label("errors");
+    })?;
     if !context.output.is_machine_readable() {
-        document
-            .warnings
-            .iter()
-            .for_each(|one| print_note(&one.text()));
+        warnings.iter().for_each(|one| print_note(&one.text()));
     }
     Ok(())
 }
@@ -140,7 +125,7 @@ fn refused(error: &dyn std::error::Error) -> Failure {
 }
 
 /// Determines which daemon a configuration file is for.
-pub fn daemon_kind(
+pub(crate) fn daemon_kind(
     path: &Path,
     explicit_kind: Option<DaemonKindArg>,
     context: &Context,

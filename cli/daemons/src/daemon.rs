@@ -6,12 +6,11 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_runtime::daemon::{ParentProcess, log_format_from_file};
 use mintmark_runtime::telemetry::LogFormat;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// Fallback code for daemon errors that have none.
 const DAEMON_FAILED: &str = "MM-3016";

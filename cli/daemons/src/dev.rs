@@ -4,89 +4,47 @@
 //! prompts. The servers and the agent are separate processes with ordinary configuration files. All state is in one
 //! directory, which is removed on exit unless it was given with `--dir`.
 
+mod args;
+mod banner;
+mod bundle_file;
+mod children;
+mod config;
+mod exec;
+mod interrupts;
+mod ports;
+mod relocation;
+mod requested_cluster;
+mod running;
+mod setup;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::dev_endpoints::{Endpoints, ServerEndpoint};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use nix::sys::signal::Signal;
 
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::{OutputFormat, print_note};
+use self::banner::Banner;
+use self::bundle_file::BundleFile;
+use self::interrupts::Interrupts;
+use self::running::{DevWorkload, RunningDaemons};
+use crate::dev_cluster::existing_cluster;
+use crate::dev_cluster::layout::{
+    self, AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec, unusable,
+};
 
-pub mod banner;
-mod bundle_file;
-pub mod children;
-pub mod cluster_options;
-mod config;
-pub mod endpoints;
-pub mod exec;
-pub mod existing_cluster;
-pub mod interrupts;
-pub mod layout;
-mod ports;
-mod relocation;
-mod requested_cluster;
-pub mod running;
-mod setup;
-
-use banner::Banner;
-use bundle_file::BundleFile;
-use cluster_options::PostQuantumMode;
-use endpoints::{Endpoints, ServerEndpoint};
-use interrupts::Interrupts;
-use layout::{AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec};
-use running::RunningDaemons;
+pub use self::args::DevArgs;
 
 /// How long to wait for the cluster to serve its first SVID.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of times to move servers to different ports.
 const MOVES_MAX: u32 = 3;
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  mintmark dev                                   one server and one agent, until Ctrl-C
-  mintmark dev --servers 3 --x509-ttl 30s        three servers; watch SVIDs rotate
-  mintmark dev --pq hybrid                       a post-quantum signature on each certificate
-  mintmark dev --dir ./cluster                   keep the state for the next start
-  mintmark dev --exec -- mintmark x509 fetch     run a command with an identity
-
---exec sets SPIFFE_ENDPOINT_SOCKET and MINTMARK_DIR for the command, and ends with its exit code.
-
-A directory remembers the flags of its first start. Later starts need only --dir, and refuse flags
-that differ.")]
-pub struct DevArgs {
-    /// Number of servers (default: 1).
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
-    pub servers: Option<u8>,
-    /// Store state in this directory and reuse it on the next start.
-    #[arg(long, value_name = "DIR")]
-    pub dir: Option<PathBuf>,
-    /// Trust domain name (default: generated).
-    #[arg(long, value_name = "NAME", value_parser = TrustDomain::from_id_or_name)]
-    pub trust_domain: Option<TrustDomain>,
-    /// X.509-SVID TTL (default: 2m).
-    #[arg(long, value_name = "DURATION")]
-    pub x509_ttl: Option<Seconds>,
-    /// Authority TTL. Must be at least six times the SVID TTL.
-    #[arg(long, value_name = "DURATION")]
-    pub ca_ttl: Option<Seconds>,
-    /// Post-quantum signature mode (default: off).
-    #[arg(long, value_enum)]
-    pub pq: Option<PostQuantumMode>,
-    /// Run a command once it can fetch an SVID, and stop the cluster when the command exits.
-    #[arg(long, requires = "command")]
-    pub exec: bool,
-    /// Command for --exec, given after `--`.
-    #[arg(last = true, value_name = "CMD", requires = "exec")]
-    pub command: Vec<String>,
-}
 
 /// Runs `mintmark dev` and returns the exit code, which with `--exec` is that of the command.
 pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
@@ -264,15 +222,6 @@ fn ended(args: &DevArgs, signal: Signal) -> u8 {
     }
 }
 
-/// The identities registered during startup.
-#[derive(Debug)]
-pub struct DevWorkload {
-    /// SPIFFE ID of the user who started the cluster.
-    pub workload_spiffe_id: String,
-    /// Parent ID for entries.
-    pub node_alias: String,
-}
-
 impl DevWorkload {
     fn endpoints(
         &self,
@@ -373,15 +322,6 @@ async fn plan(
     };
     layout.write_spec(&*host.disk, &plan)?;
     Ok(plan)
-}
-
-fn unusable(path: &Path, cause: &std::io::Error) -> Failure {
-    Failure::new(
-        "MM-3100",
-        Exit::Failure,
-        format!("cannot use {}", path.display()),
-    )
-    .with_cause(cause)
 }
 
 fn held(path: &Path) -> Failure {

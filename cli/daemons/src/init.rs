@@ -3,75 +3,27 @@
 //! An existing configuration is reused, and answers that contradict it are rejected, so the command can safely be
 //! repeated after a failure.
 
-pub mod answers;
+mod answers;
+mod args;
+mod existing_config;
 mod machine_name;
 mod report;
-pub mod server_config_file;
+pub(crate) mod server_config_file;
 
-use std::path::PathBuf;
-
-use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::join_token;
+use mintmark_cli_common::output::print_error;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::installation::{DaemonPaths, Installation};
+use mintmark_client::notice::print_note;
 
 use self::answers::InitAnswers;
 use self::report::InitReport;
-use super::daemon::{self, RunArgs, ServerCommand};
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::installation::{DaemonPaths, Installation};
-use crate::join_token;
-use crate::output::{print_error, print_note};
-use crate::service::{DaemonRole, RunMode, SetupArgs, StartingDaemon, print_start_instructions};
+use crate::daemon::{self, RunArgs, ServerCommand};
+use crate::service::{RunMode, StartingDaemon, print_start_instructions};
 
-/// Set up a server on this machine, to create a new cluster or join an existing one.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-In a terminal, the command asks for what is missing. It writes the configuration, starts the server (with systemd where
-that runs), and prints the lines that add further servers and agents. Running it again changes nothing, and prints new
-lines for those that are missing.
-
-Examples:
-  mintmark init
-  mintmark init --trust-domain example.org --address ca1.example.org
-  mintmark init --trust-domain example.org --address 127.0.0.1 --dir ./server-1
-  mintmark init --join ca1.example.org:8081 --trust-domain example.org --pin 5f0c… --token-file -")]
-pub struct InitArgs {
-    /// Trust domain name, such as example.org.
-    #[arg(long, value_name = "NAME")]
-    trust_domain: Option<String>,
-    /// Host name or IP address at which other machines reach this server. The port defaults to 8081.
-    #[arg(long, value_name = "HOST[:PORT]")]
-    address: Option<String>,
-    /// Address at which other servers reach this server. The port defaults to the one after that of --address.
-    #[arg(long, value_name = "HOST[:PORT]")]
-    peer_address: Option<String>,
-    /// Display name of the server (default: the host name).
-    #[arg(long)]
-    name: Option<String>,
-    /// Join the cluster of this server instead of creating one. `mintmark token server` prints the full command.
-    #[arg(long, value_name = "HOST:PORT", requires_all = ["pin", "trust_domain"])]
-    join: Option<String>,
-    /// Read the join token from a file, or - for standard input.
-    #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
-    token_file: Option<PathBuf>,
-    /// Join token, for scripts. It is visible to other local users while the command runs.
-    #[arg(long, requires = "join")]
-    token: Option<String>,
-    /// Hash of the trust domain key, used to authenticate the cluster.
-    #[arg(long, requires = "join")]
-    pin: Option<String>,
-    /// Planned number of servers. A join command is printed for each missing server.
-    #[arg(long, default_value_t = 3, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
-    servers: u8,
-    /// Name of a node to print an agent join command for. Can be repeated.
-    #[arg(long = "agent", value_name = "NAME", default_value = "agent-1")]
-    agents: Vec<String>,
-    /// TTL of the join tokens in the printed commands.
-    #[arg(long, default_value = "1h", value_name = "DURATION")]
-    token_ttl: Seconds,
-    #[command(flatten)]
-    setup: SetupArgs,
-}
+pub use self::args::InitArgs;
 
 /// Runs `mintmark init` and returns the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
@@ -82,7 +34,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     let is_there = context.host.disk.exists(&places.config).unwrap_or(false);
     let token = token(&args, !is_there, context)?;
     if is_there {
-        let stays = match answers::reconcile_existing_config(&args, &places, context)? {
+        let stays = match existing_config::reconcile_existing_config(&args, &places, context)? {
             true => "only whom the server joins has changed in it",
             false => "stays as it is",
         };

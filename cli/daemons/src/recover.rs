@@ -4,27 +4,25 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use ca_server::config::Config;
-use ca_server::restore::denials::LostDenial;
-use ca_server::restore::{self, RestoreReport};
+use ca_server::restore;
 use clap::Args;
+use mintmark_backup::restore::RestoreReport;
+use mintmark_backup::restore::denials::LostDenial;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::signin::v1::ListKeysRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_with_approval;
-use crate::command::backup::{
-    LostDenialsArgs, ManualDenial, api_key_ids, check_no_server_runs, load_stopped_server_config,
-    manual_steps, restore_failure,
-};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::service::DaemonRole;
-use crate::stopped_server::give_files_to_service_user;
+use crate::backup::restore_report::{print_restore_report, restore_failure, with_remaining_steps};
+use crate::backup::{LostDenialsArgs, api_key_ids, check_no_server_runs};
+use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
 /// What is to be recovered.
 #[derive(Debug, Args)]
@@ -82,25 +80,6 @@ async fn from_survivor(
     report.map(Some).map_err(|error| restore_failure(&error))
 }
 
-#[derive(Serialize)]
-struct ConfirmedDocument {
-    epoch: u64,
-    applied_denials: u64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    by_hand: Vec<ManualDenial>,
-}
-
-fn by_hand(denials: &[LostDenial]) -> Vec<ManualDenial> {
-    denials.iter().map(Into::into).collect()
-}
-
-/// Formats the manual steps as output fields.
-fn by_hand_fields(denials: &[LostDenial]) -> impl Iterator<Item = (&'static str, String)> {
-    manual_steps(denials)
-        .into_iter()
-        .map(|line| ("by hand", line))
-}
-
 /// Runs `mintmark cluster confirm-restore`.
 pub async fn confirm_restore(
     client: &mut ClusterClient<Channel>,
@@ -136,21 +115,15 @@ pub async fn confirm_restore(
     let confirmed = send_with_approval(context, "confirm the restore", asked, call).await?;
     let left = confirmed.by_hand.into_iter().map(LostDenial::from);
     let left: Vec<_> = left.collect();
-    let document = ConfirmedDocument {
-        epoch: confirmed.epoch,
-        applied_denials: confirmed.applied_denials,
-        by_hand: by_hand(&left),
+    let applied = confirmed.applied_denials;
+    let result = record! {
+        "epoch": confirmed.epoch => label("epoch");
+        "applied_denials": applied => label("denials"), text(format!("{applied} repeated"));
     };
-    let mut fields = vec![
-        ("epoch", document.epoch.to_string()),
-        ("denials", format!("{} repeated", document.applied_denials)),
-    ];
-    fields.extend(by_hand_fields(&left));
-    fields.push((
-        "next",
-        "agents return by themselves: see `mintmark agent list`".to_owned(),
-    ));
-    context.output.print_item(&document, &fields)
+    let next = "agents return by themselves: see `mintmark agent list`";
+    context
+        .output
+        .print_record(&with_remaining_steps(result, &left, next))
 }
 
 /// Asks the server which denials it could not replay exactly. A server of release 0.3 cannot tell.
@@ -174,50 +147,4 @@ async fn keys_at(server: Channel) -> Result<Vec<String>, Failure> {
     let asked = client.list_keys(ListKeysRequest {});
     let keys = send_request("list the API keys", asked).await?.keys;
     Ok(keys.into_iter().map(|key| key.id).collect())
-}
-
-#[derive(Serialize)]
-struct ReportDocument {
-    epoch: u64,
-    node_id: u64,
-    known_until: String,
-    entries: usize,
-    agents: usize,
-    repeated_denials: usize,
-    trust_domain_key_pin: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    by_hand: Vec<ManualDenial>,
-}
-
-/// Prints the result of a restore and the remaining steps.
-pub fn print_restore_report(
-    report: &RestoreReport,
-    config: &std::path::Path,
-    context: &Context,
-) -> Result<(), Failure> {
-    let document = ReportDocument {
-        epoch: report.epoch,
-        node_id: report.node_id,
-        known_until: report.known_until.to_string(),
-        entries: report.entries,
-        agents: report.agents,
-        repeated_denials: report.replayed_denial_count,
-        trust_domain_key_pin: hex::encode(report.pin),
-        by_hand: by_hand(&report.manual_denials),
-    };
-    let next = format!(
-        "start the server with `{}`, then let others join with `mintmark token server`. Agents return by themselves",
-        DaemonRole::Server.start_command(config)
-    );
-    let mut fields = vec![
-        ("epoch", document.epoch.to_string()),
-        ("state of", document.known_until.clone()),
-        ("entries", document.entries.to_string()),
-        ("agents", document.agents.to_string()),
-        ("denials", format!("{} repeated", document.repeated_denials)),
-        ("join pin", document.trust_domain_key_pin.clone()),
-    ];
-    fields.extend(by_hand_fields(&report.manual_denials));
-    fields.push(("next", next));
-    context.output.print_item(&document, &fields)
 }

@@ -9,21 +9,21 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::exit_message::read_exit_message;
+use mintmark_cli_common::record;
+use mintmark_client::connect::socket_channel;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::installation::DaemonPaths;
+use mintmark_client::shell::quote_path;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
-use serde::Serialize;
 use tokio::time::Instant;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-
-use crate::connect::socket_channel;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::exit_message::read_exit_message;
-use crate::failure::{Exit, Failure};
-use crate::installation::DaemonPaths;
-use crate::shell::quote_path;
 
 /// Directories of packaged units. An administrator's units take precedence.
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
@@ -89,97 +89,27 @@ impl SetupArgs {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DaemonRole {
-    /// A CA server.
-    Server,
-    /// The node agent.
-    Agent,
-}
-
-impl DaemonRole {
-    /// Returns the name used in commands and messages.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Server => "server",
-            Self::Agent => "agent",
-        }
-    }
-
-    pub fn systemd_unit(self) -> &'static str {
-        match self {
-            Self::Server => "mintmark-server.service",
-            Self::Agent => "mintmark-agent.service",
-        }
-    }
-
-    fn unit_text(self) -> &'static str {
-        match self {
-            Self::Server => include_str!("../../deploy/systemd/mintmark-server.service"),
-            Self::Agent => include_str!("../../deploy/systemd/mintmark-agent.service"),
-        }
-    }
-
-    pub fn start_command(self, config: &Path) -> String {
-        if is_systemd_service(config) {
-            format!("systemctl restart {}", self.systemd_unit())
-        } else {
-            let config = quote_path(config);
-            format!("mintmark {} run --config {config}", self.name())
-        }
-    }
-
-    /// Returns the exit code of the unit's last run.
-    pub fn last_exit_code(self) -> Option<i32> {
-        let asked = Command::new("systemctl")
-            .args([
-                "show",
-                "--value",
-                "--property=ExecMainStatus",
-                self.systemd_unit(),
-            ])
-            .output();
-        String::from_utf8_lossy(&asked.ok()?.stdout)
-            .trim()
-            .parse()
-            .ok()
-    }
-
-    /// Describes how to start the same kind of daemon on another machine.
-    pub fn remote_start_hint(self, config: &Path) -> String {
-        if is_systemd_service(config) {
-            let unit = self.systemd_unit();
-            return format!(
-                "run `systemctl restart {unit}` there; if that does not help, `mintmark doctor`"
-            );
-        }
-        let word = self.name();
-        format!("`mintmark doctor` there prints the command, and says why the {word} has ended")
-    }
-
-    /// Returns the command or instruction that stops the daemon.
-    pub fn stop_command(self, config: &Path) -> String {
-        if is_systemd_service(config) {
-            format!("systemctl stop {}", self.systemd_unit())
-        } else {
-            format!("stop the {}", self.name())
-        }
-    }
-
-    /// Returns the command or instruction that restarts a running daemon.
-    pub fn restart_command(self, config: &Path) -> String {
-        let start = self.start_command(config);
-        if is_systemd_service(config) {
-            start
-        } else {
-            format!("stop the {}, then: {start}", self.name())
-        }
+fn unit_text(role: DaemonRole) -> &'static str {
+    match role {
+        DaemonRole::Server => include_str!("../../../deploy/systemd/mintmark-server.service"),
+        DaemonRole::Agent => include_str!("../../../deploy/systemd/mintmark-agent.service"),
     }
 }
 
-/// Whether systemd runs the daemon with this configuration.
-pub fn is_systemd_service(config: &Path) -> bool {
-    is_booted_with_systemd() && config.starts_with("/etc/mintmark")
+/// Returns the exit code of the unit's last run.
+pub fn last_exit_code(role: DaemonRole) -> Option<i32> {
+    let asked = Command::new("systemctl")
+        .args([
+            "show",
+            "--value",
+            "--property=ExecMainStatus",
+            role.systemd_unit(),
+        ])
+        .output();
+    String::from_utf8_lossy(&asked.ok()?.stdout)
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Returns the additional directories that an administrator has made writable for the server's unit.
@@ -203,21 +133,11 @@ pub fn print_start_instructions(
     config: &Path,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Written {
-        configuration: String,
-        start: String,
-    }
-    let written = Written {
-        configuration: config.display().to_string(),
-        start: role.start_command(config),
-    };
-    let fields = [
-        ("configuration", written.configuration.clone()),
-        ("start it", written.start.clone()),
-        ("then", "mintmark doctor".to_owned()),
-    ];
-    context.output.print_item(&written, &fields)
+    context.output.print_record(&record! {
+        "configuration": config.display().to_string() => label("configuration");
+        "start": role.start_command(config) => label("start it");
+        _: "mintmark doctor" => label("then");
+    })
 }
 
 /// A daemon that is being started.
@@ -273,7 +193,7 @@ impl<'a> StartingDaemon<'a> {
         let mut folders = PACKAGED_UNITS.iter().map(Path::new);
         if !folders.any(|folder| disk.exists(&folder.join(unit)).unwrap_or(false)) {
             let own = Path::new(ADMIN_UNIT_DIR).join(unit);
-            self.context.write(&own, self.role.unit_text(), 0o644)?;
+            self.context.write(&own, unit_text(self.role), 0o644)?;
         }
         systemctl(&["daemon-reload"])?;
         systemctl(&["enable", "--quiet", unit])?;
@@ -420,13 +340,13 @@ mod tests {
 
     #[test]
     fn the_units_run_the_files_that_are_written() {
-        let installation = crate::installation::Installation::new(None);
+        let installation = mintmark_client::installation::Installation::new(None);
         for (role, places) in [
             (DaemonRole::Server, installation.server_paths()),
             (DaemonRole::Agent, installation.agent_paths()),
         ] {
             let start = format!("ExecStart={}", role.start_command(&places.config));
-            let unit = role.unit_text();
+            let unit = unit_text(role);
             assert!(unit.lines().any(|line| line == start), "{start}");
             let state = places.state_dir.strip_prefix("/var/lib").unwrap().display();
             assert!(

@@ -1,4 +1,4 @@
-//! Supports commands that root runs on a stopped server's files (`command/backup`, `command/cluster/recover`).
+//! Supports commands that root runs on a stopped server's files: `backup restore` and `cluster recover`.
 //!
 //! Such a command gets the key that systemd would pass to the server, and the files it writes are then handed over to
 //! the server's user.
@@ -7,22 +7,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use ca_server::StartError;
 use ca_server::app::vault_file;
 use ca_server::config::Config;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
-use mintmark_vault::kek::{KekError, KekSource, PassphraseSource, SealedKeyPair, trim_passphrase};
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::service::{DaemonRole, is_systemd_service};
+use mintmark_signer::kek::{KekError, KekSource, PassphraseSource, check_kek, trim_passphrase};
 
 /// Directories that systemd searches for a credential when the unit gives no path.
 const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
 /// Suffix of the corresponding directories for encrypted credentials.
 const ENCRYPTED_SUFFIX: &str = ".encrypted";
 
-/// Adds the key that systemd would supply to a server's configuration.
-pub fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Config, Failure> {
+/// Loads a server's configuration, including the key that systemd would supply.
+pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {
+    let loaded = ca_server::app::load_file(&context.host, path);
+    let config = loaded.map_err(|error| {
+        Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)
+    })?;
+    add_systemd_credential(config, context)
+}
+
+fn add_systemd_credential(mut config: Config, context: &Context) -> Result<Config, Failure> {
     let (KekSource::SystemdCredential(handed)
     | KekSource::Passphrase {
         source: PassphraseSource::SystemdCredential(handed),
@@ -160,11 +168,8 @@ impl Credential {
     /// Checks that the credential decrypts the server's vault, if it has one.
     fn check(&self, config: &Config, context: &Context) -> Result<(), Failure> {
         let (disk, vault) = (&*context.host.disk, vault_file(&config.keys_dir));
-        let Ok(Some(sealed)) = SealedKeyPair::read(disk, &vault) else {
-            // The code that uses the file reports any problem with it.
-            return Ok(());
-        };
-        let Err(error @ KekError::WrongKey { .. }) = sealed.open(disk, &config.kek) else {
+        let Err(error @ KekError::WrongKey { .. }) = check_kek(disk, &vault, &config.kek) else {
+            // The code that uses the file reports any other problem with it.
             return Ok(());
         };
         let file = self.file.display();

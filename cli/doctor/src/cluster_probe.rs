@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use ca_server::cluster::commit_probe::PROBE_COMMIT_HEADER;
+use mintmark_proto::header::PROBE_COMMIT_HEADER;
 use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, Member, Status};
 use serde::Serialize;
 use tonic::Request;

@@ -1,31 +1,15 @@
 //! `mintmark backup`: backs up and restores the cluster.
 
-mod create;
 mod entries;
-mod keygen;
-mod lost_denials;
-mod manual_steps;
-mod open_backup;
-mod passphrase;
-mod restore;
-mod server_leaves;
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::Failure;
+use mintmark_daemon_commands::backup::{self, BackupFileArgs, NewPassphraseArgs, RestoreArgs};
 
 use self::entries::EntriesArgs;
-pub use self::lost_denials::LostDenialsArgs;
-pub use self::manual_steps::{ManualDenial, manual_steps};
-pub use self::open_backup::parse_pin;
-use self::open_backup::{BackupFileArgs, print_verified};
-use self::passphrase::NewPassphraseArgs;
-use self::restore::RestoreArgs;
-pub use self::restore::{
-    api_key_ids, check_no_server_runs, load_stopped_server_config, restore_failure,
-};
-use crate::context::Context;
-use crate::failure::Failure;
 
 /// Subcommands of `mintmark backup`.
 #[derive(Debug, Subcommand)]
@@ -95,15 +79,12 @@ Examples:
 
 pub async fn run(command: BackupCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        BackupCommand::Keygen { file, passphrase } => keygen::keygen(&file, &passphrase, context),
+        BackupCommand::Keygen { file, passphrase } => backup::keygen(&file, &passphrase, context),
         BackupCommand::Create { file, recipients } => {
-            create::create(&file, &recipients, context).await
+            backup::create(&file, &recipients, context).await
         }
-        BackupCommand::Verify(opening) => {
-            let examined = opening.load_keys(context)?.verify().await?;
-            print_verified(&examined.verified, context)
-        }
+        BackupCommand::Verify(args) => backup::verify(args, context).await,
         BackupCommand::Entries(args) => entries::run(args, context).await,
-        BackupCommand::Restore(args) => restore::restore(args, context).await,
+        BackupCommand::Restore(args) => backup::restore(args, context).await,
     }
 }

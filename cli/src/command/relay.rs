@@ -7,11 +7,10 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use tokio::io::{AsyncWriteExt as _, copy, split};
 use tokio::net::unix::pipe::{Receiver, Sender};
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 /// Signals that all following output comes from the daemon.
 pub const CONNECTED_MARKER: &[u8; 9] = b"connected";

@@ -4,7 +4,6 @@
 //! files, which are deleted on exit if they were created for a command. Tokens come from `token_source`, and the
 //! servers decide which are accepted.
 
-pub mod child;
 mod svid_folder;
 mod token_source;
 
@@ -12,28 +11,26 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ca_server::config::checked::DEFAULT_API_PORT;
 use clap::Args;
-use mintmark_identity::clock::Timestamp;
+use mintmark_cli_common::bundle::fetch_bundle;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::connect::{parse_address_flag, send_request};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::remote::RemoteCluster;
+use mintmark_client::remote::session::SessionKey;
+use mintmark_client::remote::trust::{BundleStatementRequest, parse_pin};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
-use serde::Serialize;
 use tonic::transport::Channel;
 
-use self::child::run_child;
 use self::svid_folder::{ExchangedSvid, SvidFolder};
 use self::token_source::TokenSource;
-use super::backup::parse_pin;
-use super::bundle::fetch_bundle;
-use crate::connect::{parse_address_flag, send_request};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::remote::RemoteCluster;
-use crate::remote::session::SessionKey;
-use crate::remote::trust::BundleStatementRequest;
+use crate::child::run_child;
 
 /// Delays before resending the same request. Servers remember for a minute which request used a token.
 const RETRY_DELAYS: [Duration; 3] = [
@@ -212,7 +209,7 @@ impl TokenExchange<'_> {
             return std::future::pending().await;
         }
         let mut until = first.svid_or_token_expiry;
-        let mut complaints = crate::output::RetryWarnings::default();
+        let mut complaints = mintmark_cli_common::output::RetryWarnings::default();
         loop {
             let left = until.since(self.context.now());
             tokio::time::sleep((left / 2).max(Duration::from_secs(10))).await;
@@ -231,21 +228,10 @@ impl TokenExchange<'_> {
 }
 
 fn print(svid: &ExchangedSvid, files: &[String], context: &Context) -> Result<u8, Failure> {
-    #[derive(Serialize)]
-    struct Exchanged<'a> {
-        spiffe_id: &'a str,
-        not_after: String,
-        files: &'a [String],
-    }
-    let document = Exchanged {
-        spiffe_id: &svid.spiffe_id,
-        not_after: Timestamp::to_string(&svid.not_after),
-        files,
-    };
-    let fields = [
-        ("spiffe id", svid.spiffe_id.clone()),
-        ("expires", document.not_after.clone()),
-        ("files", files.join("\n")),
-    ];
-    context.output.print_item(&document, &fields).map(|()| 0)
+    context.output.print_record(&record! {
+        "spiffe_id": svid.spiffe_id => label("spiffe id");
+        "not_after": svid.not_after.to_string() => label("expires");
+        "files": files => label("files");
+    })?;
+    Ok(0)
 }

@@ -9,6 +9,12 @@ use std::str::FromStr as _;
 
 use clap::Args;
 use futures_util::future::{join_all, try_join_all};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::shell::quote_path;
+use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
 use mintmark_runtime::disk::FileOwner;
@@ -19,17 +25,10 @@ use nix::unistd::Uid;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use super::x509::fetch::x509_source;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::shell::quote_path;
-use crate::svid_files::file_layout::{FileLayout, FileOptions};
-use crate::svid_files::pkcs12::JAVA_DEFAULT_PASSWORD;
-use crate::svid_files::reload::ReloadAction;
-use crate::svid_files::svid_file_updater::{ExportTarget, SvidFileUpdater};
-use crate::workload_api::IdentityChoice;
+use crate::file_layout::{FileLayout, FileOptions};
+use crate::pkcs12::JAVA_DEFAULT_PASSWORD;
+use crate::reload::ReloadAction;
+use crate::svid_file_updater::{ExportTarget, SvidFileUpdater, x509_source};
 
 /// How long `--once` waits for an identity.
 const IDENTITY_TIMEOUT: Seconds = Seconds(60);
@@ -404,18 +403,18 @@ fn owner(text: &str) -> Result<FileOwner, Failure> {
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "tests")]
 
+    use mintmark_cli_common::output::{Output, OutputFormat};
+    use mintmark_client::connect::ConnectArgs;
     use mintmark_runtime::host::Host;
 
     use super::*;
-    use crate::connect::ConnectArgs;
-    use crate::output::{Output, OutputFormat};
 
     fn context() -> Context {
-        Context {
-            host: Host::os(),
-            output: Output::new(OutputFormat::Table),
-            args: ConnectArgs::default(),
-        }
+        Context::new(
+            Host::os(),
+            Output::new(OutputFormat::Table),
+            ConnectArgs::default(),
+        )
     }
 
     fn parsed(toml: &str) -> Result<Vec<ExportTarget>, String> {

@@ -4,6 +4,9 @@
 
 use std::path::Path;
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::pem;
 use mintmark_runtime::disk::{
     FileOwner, MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC, MODE_SECRET,
@@ -13,9 +16,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::file_set::{FileSetEntry, FileSetLocation};
 use super::pkcs12;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::workload_api::IdentityChoice;
 
 /// The set of files to write.
 #[derive(Debug, Clone)]

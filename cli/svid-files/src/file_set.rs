@@ -9,13 +9,12 @@
 
 use std::path::{Path, PathBuf};
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::shell::quote_path;
 use mintmark_runtime::disk::{FileOwner, MODE_PARENT_DIRECTORY, READ_LEN_MAX};
 use nix::unistd::Uid;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::shell::quote_path;
 
 #[derive(Debug)]
 pub struct FileSetEntry {
@@ -355,11 +354,11 @@ mod tests {
 
     use std::os::unix::fs::PermissionsExt as _;
 
+    use mintmark_cli_common::output::{Output, OutputFormat};
+    use mintmark_client::connect::ConnectArgs;
     use mintmark_runtime::host::Host;
 
     use super::*;
-    use crate::connect::ConnectArgs;
-    use crate::output::{Output, OutputFormat};
 
     fn files(content: &str) -> Vec<FileSetEntry> {
         let file = |name: &str, mode| FileSetEntry {
@@ -371,11 +370,11 @@ mod tests {
     }
 
     fn context() -> Context {
-        Context {
-            host: Host::os(),
-            output: Output::new(OutputFormat::Table),
-            args: ConnectArgs::default(),
-        }
+        Context::new(
+            Host::os(),
+            Output::new(OutputFormat::Table),
+            ConnectArgs::default(),
+        )
     }
 
     fn place(directory: &Path, removes_legacy_files: bool) -> FileSetLocation<'_> {

@@ -1,10 +1,19 @@
-//! Writes SVIDs to files for services that do not support the Workload API.
+//! Delivers SVIDs and secrets to programs that do not use the Workload API: `mintmark export`, `exchange` and `run`.
 //!
 //! Related files are replaced atomically, and the service is notified afterwards. Failed updates are retried while the
-//! previous files remain in use. The flags are in `command::export` and `command::x509`.
+//! previous files remain in use.
 
+#![allow(
+    missing_docs,
+    reason = "only this repository uses the crate: comments say what a name cannot"
+)]
+
+pub mod child;
+pub mod exchange;
+pub mod export;
 pub mod file_layout;
 pub mod file_set;
-pub mod pkcs12;
+mod pkcs12;
 pub mod reload;
+pub mod run;
 pub mod svid_file_updater;

@@ -9,13 +9,12 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::Disk;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, Uid};
 use tokio::process::{Child, Command};
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a PID file in bytes. PostgreSQL's is about 100.
@@ -117,6 +116,12 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
         return Ok(Pid::from_raw(pid));
     }
     if file.owner_uid != 0 {
+        if !cfg!(target_os = "linux") {
+            let why = format!(
+                "{shown} does not belong to root, and the owner of a process can be verified only on Linux"
+            );
+            return Err((why, ALTERNATIVES_HINT));
+        }
         let users = users_of(disk, pid)
             .ok_or_else(|| (format!("there is no process {pid}"), CHECK_RUNNING_HINT))?;
         if !users.contains(&file.owner_uid) {
@@ -210,11 +215,11 @@ impl Drop for ProcessGroupGuard {
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "tests")]
 
+    use mintmark_cli_common::output::{Output, OutputFormat};
+    use mintmark_client::connect::ConnectArgs;
     use mintmark_runtime::host::Host;
 
     use super::*;
-    use crate::connect::ConnectArgs;
-    use crate::output::{Output, OutputFormat};
 
     #[tokio::test]
     async fn a_command_that_hangs_ends_with_all_that_it_started() {
@@ -240,11 +245,11 @@ mod tests {
     }
 
     fn context() -> Context {
-        Context {
-            host: Host::os(),
-            output: Output::new(OutputFormat::Table),
-            args: ConnectArgs::default(),
-        }
+        Context::new(
+            Host::os(),
+            Output::new(OutputFormat::Table),
+            ConnectArgs::default(),
+        )
     }
 
     /// Sends the process that a file names a signal that does no harm.

@@ -14,6 +14,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
 use tokio::process::Command;
 
@@ -21,10 +23,7 @@ use self::openbao::{OpenBaoArgs, OpenBaoSession};
 use self::secret_binding::{SecretBinding, SecretSource};
 use self::secret_files::SecretFiles;
 use self::workload_secret::WorkloadSecretStream;
-use super::dev::exec::spawn_error;
-use super::exchange::child::run_child;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::child::{run_child, spawn_error};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

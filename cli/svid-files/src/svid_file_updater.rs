@@ -9,20 +9,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::RetryWarnings;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
+use mintmark_client::workload_api::{endpoint, workload_api_failure};
 use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_workload_api::client::x509::X509Update;
-use mintmark_workload_api::source::x509::X509Context;
-use mintmark_workload_api::source::{Event, Watch};
+use mintmark_workload_api::source::x509::{X509Context, X509Source};
+use mintmark_workload_api::source::{Event, Settings, Watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::file_layout::FileLayout;
 use super::file_set;
 use super::reload::ReloadAction;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{RetryWarnings, print_note};
-use crate::workload_api::workload_api_failure;
 
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,6 +31,15 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Operation name for errors from the agent.
 pub const FETCH_OPERATION_NAME: &str = "fetch X.509-SVIDs";
+
+/// Starts a source that keeps this process's identities up to date.
+pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
+    Ok(X509Source::spawn(Settings {
+        clock: context.host.clock.clone(),
+        entropy: context.host.entropy.clone(),
+        ..Settings::new(endpoint(&context.args, &context.host)?)
+    }))
+}
 
 /// A directory of SVID files and the service that reads them.
 #[derive(Debug, Clone)]

@@ -3,24 +3,16 @@
 use std::io;
 use std::path::Path;
 
-use ca_server::backup::age::AgeRecipient;
-use ca_server::backup::file::NewBackupFile;
 use indicatif::{ProgressBar, ProgressStyle};
+use mintmark_backup::age::AgeRecipient;
+use mintmark_backup::file::NewBackupFile;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use serde::Serialize;
-
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-
-#[derive(Serialize)]
-struct CreatedDocument {
-    file: String,
-    bytes: u64,
-    trust_domain_key_pin: String,
-}
 
 /// Catches a mistyped key before contacting the server.
 fn check_recipient(text: &str) -> Result<(), Failure> {
@@ -71,24 +63,13 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
     }
     new.finish().await.map_err(|error| unwritable(&error))?;
     bar.finish_and_clear();
-    let document = CreatedDocument {
-        file: file.display().to_string(),
-        bytes,
-        trust_domain_key_pin: hex::encode(status.trust_domain_key_pin),
-    };
-    let pin = &document.trust_domain_key_pin;
-    let fields = [
-        ("written", document.file.clone()),
-        ("bytes", bytes.to_string()),
-        (
-            "next",
-            format!(
-                "check it: `mintmark backup verify {} --identity KEY_FILE --pin {pin}`",
-                document.file
-            ),
-        ),
-    ];
-    context.output.print_item(&document, &fields)
+    let (file, pin) = (file.display(), hex::encode(status.trust_domain_key_pin));
+    context.output.print_record(&record! {
+        "file": file.to_string() => label("written");
+        "bytes": bytes => label("bytes");
+        "trust_domain_key_pin": pin;
+        _: format!("check it: `mintmark backup verify {file} --identity KEY_FILE --pin {pin}`") => label("next");
+    })
 }
 
 /// Creates a progress bar, which is drawn only on a terminal.

@@ -2,20 +2,15 @@
 
 use std::path::Path;
 
-use ca_server::backup::age::AgeIdentity;
-use ca_server::backup::age::passphrase::encrypt;
+use mintmark_backup::age::AgeIdentity;
+use mintmark_backup::age::passphrase::encrypt;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_runtime::disk::MODE_SECRET;
-use serde::Serialize;
 
 use super::passphrase::NewPassphraseArgs;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-
-#[derive(Serialize)]
-struct KeyDocument {
-    recipient: String,
-}
 
 pub fn keygen(
     file: &Path,
@@ -52,10 +47,6 @@ pub fn keygen(
     print_note(
         "keep it with the `join pin` that `mintmark cluster status` shows: `--pin` then proves that a backup is of your cluster",
     );
-    context.output.print_item(
-        &KeyDocument {
-            recipient: recipient.clone(),
-        },
-        &[("recipient", recipient)],
-    )
+    let key = record! { "recipient": recipient => label("recipient") };
+    context.output.print_record(&key)
 }

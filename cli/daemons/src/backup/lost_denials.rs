@@ -3,23 +3,24 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use ca_server::restore::denials::{DenialKind, LostDenial};
-use ca_server::restore::log_copy::{self, KnownLeaf, LogCopyError, LostPeriod};
-use ca_server::restore::replay::Replay;
-use ca_server::state::State;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use mintmark_backup::restore::denials::{DenialKind, LostDenial};
+use mintmark_backup::restore::log_copy::{self, KnownLeaf, LogCopyError, LostPeriod};
+use mintmark_backup::restore::replay::Replay;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
-use serde::Serialize;
+use mintmark_state::State;
 use tonic::transport::Channel;
 
-use super::manual_steps::{ManualDenial, manual_steps};
-use super::restore::restore_failure;
+use super::manual_steps::{describe_manual_denials, manual_steps};
+use super::restore_report::restore_failure;
 use super::server_leaves::ServerLeafReader;
-use crate::command::audit::DateOrAge;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note};
 
 /// Flags for reapplying denials made after the state from which a cluster is restored.
 #[derive(Debug, Args)]
@@ -55,7 +56,6 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
 }
 
 /// Denials of one kind that are handled the same way.
-#[derive(Serialize)]
 struct DenialGroup {
     kind: &'static str,
     count: usize,
@@ -65,23 +65,19 @@ struct DenialGroup {
     /// `yes`, `no` or `by hand`.
     applied: &'static str,
     /// Those that cannot be reapplied exactly.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    by_hand: Vec<ManualDenial>,
+    by_hand: Vec<Record>,
 }
 
-impl TableRow for DenialGroup {
-    fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["KIND", "COUNT", "FIRST", "LAST", "APPLIED AGAIN"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.kind.to_owned(),
-            self.count.to_string(),
-            self.first.as_deref().unwrap_or("-").to_owned(),
-            self.last.as_deref().unwrap_or("-").to_owned(),
-            self.applied.to_owned(),
-        ]
+impl DenialGroup {
+    fn describe(&self) -> Record {
+        record! {
+            "kind": self.kind => column("KIND");
+            "count": self.count => column("COUNT");
+            "first": self.first => column("FIRST");
+            "last": self.last => column("LAST");
+            "applied": self.applied => column("APPLIED AGAIN");
+            "by_hand": self.by_hand => omit_empty;
+        }
     }
 }
 
@@ -138,11 +134,8 @@ impl LostDenialsArgs {
             return Ok(None);
         };
         let input = context.open(path)?;
-        Ok(Some(log_copy::read_log_copy(
-            input,
-            known_leaf_count,
-            last_known_leaves,
-        )?))
+        let period = log_copy::read_log_copy(input, known_leaf_count, last_known_leaves);
+        period.map(Some).map_err(log_copy_failure)
     }
 
     /// Reads the copy of the log, comparing it with a running server whose log has `log_size` leaves.
@@ -156,9 +149,9 @@ impl LostDenialsArgs {
             return Ok(None);
         };
         let mut leaves = ServerLeafReader::new(channel, log_size);
-        let known = async |index| leaves.get(index).await;
+        let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
         let told = log_copy::read_log_copy_after_fork(context.open(path)?, known).await;
-        told.map(Some)
+        told.map(Some).map_err(|failure| failure.0)
     }
 
     fn wants(&self, now: Timestamp) -> impl Fn(DenialKind, Timestamp) -> bool + '_ {
@@ -173,7 +166,10 @@ impl LostDenialsArgs {
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
         let denials = lost_period.map(|told| told.denials(self.wants(context.now())));
-        Ok(denials.transpose()?.unwrap_or_default())
+        Ok(denials
+            .transpose()
+            .map_err(log_copy_failure)?
+            .unwrap_or_default())
     }
 
     /// Prints the result of a dry run, for which the denials are replayed on a copy of the state.
@@ -203,15 +199,17 @@ impl LostDenialsArgs {
             return self.print_summary_without_copy(api_key_count, context);
         };
         let wants = self.wants(context.now());
-        let mut rows = groups(&told.denials(&wants)?, YES);
+        let mut rows = groups(&told.denials(&wants).map_err(log_copy_failure)?, YES);
         for row in &mut rows {
             let is_of_row = |one: &&LostDenial| one.kind().map(DenialKind::name) == Some(row.kind);
-            row.by_hand = manual.iter().filter(is_of_row).map(Into::into).collect();
+            row.by_hand = describe_manual_denials(manual.iter().filter(is_of_row));
         }
         // An unreadable denial does not matter if its kind is skipped.
         let skipped = told.denials(|kind, at| !wants(kind, at));
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
-        context.output.print_list(&rows, "denials after that")?;
+        context
+            .output
+            .print_records(rows.iter().map(DenialGroup::describe), "denials after that")?;
         for step in manual_steps(manual) {
             print_note(&format!("by hand, after the restore: {step}"));
         }
@@ -243,7 +241,9 @@ impl LostDenialsArgs {
                 by_hand: Vec::new(),
             });
         }
-        context.output.print_list(&rows, "API keys to revoke")
+        context
+            .output
+            .print_records(rows.iter().map(DenialGroup::describe), "API keys to revoke")
     }
 
     /// Returns the denials to reapply and prints what is lost. Without a copy of the log, revokes all of `api_key_ids`.
@@ -276,7 +276,7 @@ impl LostDenialsArgs {
                 "the copy of the audit log ends at {until}: denials after that are forgotten"
             ));
         }
-        let denials = told.denials(self.wants(now))?;
+        let denials = told.denials(self.wants(now)).map_err(log_copy_failure)?;
         let groups = groups(&denials, YES);
         let groups = groups.iter().filter(|group| group.applied == YES);
         let counts: Vec<_> = groups
@@ -292,14 +292,22 @@ impl LostDenialsArgs {
     }
 }
 
-impl From<LogCopyError> for Failure {
+/// A failure to read either the copy or the server's log.
+struct ComparisonFailure(Failure);
+
+impl From<LogCopyError> for ComparisonFailure {
     fn from(error: LogCopyError) -> Self {
-        let what = "the copy of the audit log does not show what happened since";
-        let failure = Self::new("MM-3553", Exit::Usage, what).with_cause(&error);
-        match error {
+        Self(log_copy_failure(error))
+    }
+}
+
+fn log_copy_failure(error: LogCopyError) -> Failure {
+    let what = "the copy of the audit log does not show what happened since";
+    let failure = Failure::new("MM-3553", Exit::Usage, what).with_cause(&error);
+    match error {
             LogCopyError::LogMismatch { .. } => {
                 let what = "the backup and the copy of the audit log are of two clusters";
-                Self::new("MM-3635", Exit::Unhealthy, what)
+                Failure::new("MM-3635", Exit::Unhealthy, what)
                     .with_cause(&error)
                     .with_next_step("compare the pin that `mintmark backup verify` shows with that of your cluster; if the backup is yours, name the right copy")
             }
@@ -311,5 +319,4 @@ impl From<LogCopyError> for Failure {
             ),
             _ => failure.with_next_step("name a later copy, or accept the loss with --accept-lost-denials"),
         }
-    }
 }

@@ -2,30 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use ca_server::restore::denials::{LostDenial, Remedy};
-use serde::Serialize;
+use mintmark_backup::restore::denials::{LostDenial, Remedy};
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 
-/// A denial that an operator has to follow up.
-#[derive(Serialize)]
-pub struct ManualDenial {
-    action: String,
-    subject: String,
-    /// What happened to the object: `narrowed`, `withdrawn` or `none`.
-    remedy: &'static str,
-}
-
-impl From<&LostDenial> for ManualDenial {
-    fn from(denial: &LostDenial) -> Self {
-        Self {
-            action: denial.action.clone(),
-            subject: denial.subject.clone(),
-            remedy: match denial.remedy {
-                Remedy::Unspecified => "none",
-                Remedy::Narrowed => "narrowed",
-                Remedy::Withdrawn => "withdrawn",
-            },
-        }
-    }
+/// Describes the denials that an operator has to follow up, for JSON and YAML.
+pub fn describe_manual_denials<'a>(
+    denials: impl IntoIterator<Item = &'a LostDenial>,
+) -> Vec<Record> {
+    let describe = |denial: &LostDenial| {
+        let remedy = match denial.remedy {
+            Remedy::Unspecified => "none",
+            Remedy::Narrowed => "narrowed",
+            Remedy::Withdrawn => "withdrawn",
+        };
+        record! { "action": denial.action; "subject": denial.subject; "remedy": remedy }
+    };
+    denials.into_iter().map(describe).collect()
 }
 
 /// Returns one line for each action and remedy.

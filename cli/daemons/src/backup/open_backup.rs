@@ -3,18 +3,20 @@
 use std::io::Read;
 use std::path::PathBuf;
 
-use ca_server::backup::age::{AgeIdentity, Decryptor, passphrase};
-use ca_server::backup::content::{BackupContentError, VerifiedBackup};
-use ca_server::restore::{self, ExaminedBackup};
 use clap::Args;
+use mintmark_backup::age::{AgeIdentity, Decryptor, passphrase};
+use mintmark_backup::content::BackupContentError;
+use mintmark_backup::restore::{ExaminedBackup, examine_backup};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::context::decode_text;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::remote::trust::parse_pin;
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::statement::TrustDomainKeyPin;
-use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::passphrase::PassphraseFileArgs;
-use crate::context::{Context, decode_text};
-use crate::failure::{Exit, Failure};
-use crate::time_format::format_unix_millis;
 
 /// A backup file and its decryption key.
 #[derive(Debug, Args)]
@@ -30,15 +32,6 @@ pub struct BackupFileArgs {
     /// Require the backup to be sealed by the trust domain key with this hash, as shown by `mintmark cluster status`.
     #[arg(long, value_name = "HEX", value_parser = parse_pin)]
     pin: Option<TrustDomainKeyPin>,
-}
-
-/// Parses a pin from 64 hexadecimal digits.
-pub fn parse_pin(text: &str) -> Result<TrustDomainKeyPin, String> {
-    let mut pin = [0; 32];
-    let decoded = hex::decode_to_slice(text, &mut pin);
-    decoded
-        .map(|()| pin)
-        .map_err(|_| "it is not 64 hexadecimal digits".to_owned())
 }
 
 /// A backup and its candidate decryption keys. The key file may be a pipe, so it is read only once.
@@ -109,46 +102,24 @@ impl EncryptedBackup<'_> {
         let input = self.context.open(&self.file)?;
         let input = Decryptor::new(input, &self.keys);
         let mut input = input.map_err(|error| failed(&error.into()))?;
-        let examined = restore::examine_backup(&mut input, self.pin.as_ref()).await;
+        let examined = examine_backup(&mut input, self.pin.as_ref()).await;
         examined.map_err(|error| failed(&error))
     }
 }
 
-#[derive(Serialize)]
-struct VerifiedDocument {
-    trust_domain: String,
-    epoch: u64,
-    made_at: String,
-    known_until: String,
-    entries: usize,
-    agents: usize,
-    audit_size: u64,
-    trust_domain_key_pin: String,
-}
-
-pub fn print_verified(verified: &VerifiedBackup, context: &Context) -> Result<(), Failure> {
+/// Runs `mintmark backup verify`.
+pub async fn verify(args: BackupFileArgs, context: &Context) -> Result<(), Failure> {
+    let verified = args.load_keys(context)?.verify().await?.verified;
     let (head, state) = (&verified.head, &verified.state);
-    let document = VerifiedDocument {
-        trust_domain: head.trust_domain.clone(),
-        epoch: head.epoch,
-        made_at: format_unix_millis(head.made_at_ms),
-        known_until: format_unix_millis(head.known_until_ms),
-        entries: state.entry_count(),
-        agents: state.agent_records().len(),
-        audit_size: head.audit_size,
-        trust_domain_key_pin: hex::encode(verified.pin),
-    };
-    let fields = [
-        ("trust domain", document.trust_domain.clone()),
-        ("made at", document.made_at.clone()),
-        ("entries", document.entries.to_string()),
-        ("agents", document.agents.to_string()),
-        ("audit log", format!("{} leaves", document.audit_size)),
-        ("sealed by", document.trust_domain_key_pin.clone()),
-        (
-            "verified",
-            "all of it can be read and hashes to its seal".to_owned(),
-        ),
-    ];
-    context.output.print_item(&document, &fields)
+    context.output.print_record(&record! {
+        "trust_domain": head.trust_domain => label("trust domain");
+        "epoch": head.epoch;
+        "made_at": format_unix_millis(head.made_at_ms) => label("made at");
+        "known_until": format_unix_millis(head.known_until_ms);
+        "entries": state.entry_count() => label("entries");
+        "agents": state.agent_records().len() => label("agents");
+        "audit_size": head.audit_size => label("audit log"), text(format!("{} leaves", head.audit_size));
+        "trust_domain_key_pin": hex::encode(verified.pin) => label("sealed by");
+        _: "all of it can be read and hashes to its seal" => label("verified");
+    })
 }

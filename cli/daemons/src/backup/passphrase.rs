@@ -3,13 +3,12 @@
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
-use ca_server::backup::age::passphrase::decrypt;
 use clap::Args;
+use mintmark_backup::age::passphrase::decrypt;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::hidden_input::prompt_hidden;
+use mintmark_client::failure::{Exit, Failure};
 use zeroize::Zeroizing;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::hidden_input::prompt_hidden;
 
 /// Maximum passphrase length in bytes.
 const LENGTH_MAX: usize = 1024;

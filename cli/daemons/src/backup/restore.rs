@@ -1,24 +1,24 @@
 //! `mintmark backup restore`: restores the cluster from a backup.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use ca_server::StartError;
-use ca_server::backup::content::VerifiedBackup;
 use ca_server::config::Config;
-use ca_server::restore::log_copy::LostPeriod;
-use ca_server::restore::{self, ExaminedBackup, RestoreError, source_cluster as ask_living};
-use ca_server::state::State;
+use ca_server::restore::{self, source_cluster};
 use clap::Args;
+use mintmark_backup::content::VerifiedBackup;
+use mintmark_backup::restore::ExaminedBackup;
+use mintmark_backup::restore::log_copy::LostPeriod;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::statement::TrustDomainKeyPin;
+use mintmark_state::State;
 
+use super::federation_notice::restore_notice;
 use super::lost_denials::LostDenialsArgs;
 use super::open_backup::BackupFileArgs;
-use crate::command::cluster::print_report;
-use crate::command::federation::partners::restore_notice;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::stopped_server::{add_systemd_credential, give_files_to_service_user};
+use super::restore_report::{print_restore_report, restore_failure};
+use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
 /// Arguments of `mintmark backup restore`.
 #[derive(Debug, Args)]
@@ -89,7 +89,7 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     let report = Box::pin(report).await;
     give_files_to_service_user(&config, &path, context)?;
     let report = report.map_err(|error| restore_failure(&error))?;
-    print_report(&report, &path, context)
+    print_restore_report(&report, &path, context)
 }
 
 pub fn api_key_ids(state: &State) -> Vec<String> {
@@ -145,14 +145,6 @@ fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) -> b
     later.is_some()
 }
 
-pub fn load_stopped_server_config(path: &Path, context: &Context) -> Result<Config, Failure> {
-    let loaded = ca_server::app::load_file(&context.host, path);
-    let config = loaded.map_err(|error| {
-        Failure::from_daemon_error("MM-1001", &StartError::from(error)).with_exit(Exit::Usage)
-    })?;
-    add_systemd_credential(config, context)
-}
-
 /// Fails if another server of the cluster is running and is at least as up to date.
 pub async fn check_no_server_runs(
     context: &Context,
@@ -161,7 +153,7 @@ pub async fn check_no_server_runs(
     pin: TrustDomainKeyPin,
     except_node_id: Option<u64>,
 ) -> Result<(), Failure> {
-    let living = ask_living::find_live_servers(
+    let living = source_cluster::find_live_servers(
         &context.host,
         state,
         &config.trust_domain,
@@ -182,8 +174,4 @@ pub async fn check_no_server_runs(
             "if the cluster has lost its quorum, stop every remaining server, including non-voters, and repeat this \
              command. If it still has a quorum, let a new server join instead: `mintmark token server`",
         ))
-}
-
-pub fn restore_failure(error: &RestoreError) -> Failure {
-    Failure::new("MM-3555", Exit::Failure, "the cluster is not restored").with_cause(error)
 }

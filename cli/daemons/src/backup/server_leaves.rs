@@ -2,14 +2,13 @@
 
 use std::collections::VecDeque;
 
-use ca_server::restore::log_copy::KnownLeaf;
+use mintmark_backup::restore::log_copy::KnownLeaf;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::Failure;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::audit::v1::{Leaf, TailRequest};
 use prost::Message as _;
 use tonic::transport::Channel;
-
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::failure::Failure;
 
 /// Number of leaves per request.
 const READ_AHEAD_LEAVES: u64 = 1_000;

@@ -1,18 +1,18 @@
 //! Read-only checks of an agent's status.
 
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_doctor::checks::daemon::release_finding;
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agentadmin::v1::Status;
 use node_agent::attestation::NodeAttestor;
-
-use super::{Finding, Severity, release};
-use crate::service::DaemonRole;
 
 /// Returns all findings for an agent. `restart_command` is used in the advice.
 pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) -> Vec<Finding> {
     let mut findings = vec![
         check_connected(status),
         svid(status, now),
-        release(DaemonRole::Agent, &status.version, restart_command),
+        release_finding(DaemonRole::Agent, &status.version, restart_command),
     ];
     findings.extend(unregistered_broker(status));
     findings

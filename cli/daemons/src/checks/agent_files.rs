@@ -1,12 +1,12 @@
 //! Checks the files that an agent needs to join: the trust bundle and the join token. Files that this user cannot
 //! inspect are skipped.
 
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::disk::Disk;
 use node_agent::Config;
 use node_agent::config::AttestationEvidence;
 
 use super::server_file::{file_problem_and_fix, is_permission_denied};
-use super::{Finding, Severity};
 
 /// Returns the problems that prevent the agent from joining.
 pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {

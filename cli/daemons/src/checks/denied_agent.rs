@@ -3,14 +3,15 @@
 
 use std::path::Path;
 
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
+use mintmark_cli_common::exit_message::read_exit_message;
+use mintmark_client::installation::Installation;
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::host::Host;
 
-use super::{Finding, Severity};
-use crate::command::dev::existing_cluster::ExistingDevCluster;
-use crate::command::dev::layout::AGENT_NAME;
-use crate::exit_message::read_exit_message;
-use crate::installation::Installation;
-use crate::service::{DaemonRole, is_systemd_service};
+use crate::dev_cluster::existing_cluster::ExistingDevCluster;
+use crate::dev_cluster::layout::AGENT_NAME;
+use crate::service::last_exit_code;
 
 /// The exit code of a banned or evicted agent (`docs/errors.md`).
 const EXIT_DENIED: i32 = 77;
@@ -35,7 +36,7 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     let reason = match log {
         Some(log) => denial(&read_exit_message(&log, &*host.disk))?,
         None if is_systemd_service(config_path)
-            && DaemonRole::Agent.last_exit_code() == Some(EXIT_DENIED) =>
+            && last_exit_code(DaemonRole::Agent) == Some(EXIT_DENIED) =>
         {
             "it was banned or evicted"
         }

@@ -1,7 +1,8 @@
 //! Adjusts findings for a cluster that `mintmark dev` runs, which is disposable and starts as a whole.
 
-use super::{Finding, Severity};
-use crate::command::dev::existing_cluster::ExistingDevCluster;
+use mintmark_doctor::finding::{Finding, Severity};
+
+use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 
 /// Findings that matter only in production. A server that joined a development cluster would have to be running
 /// whenever that restarts.

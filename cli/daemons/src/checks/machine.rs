@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_client::shell::quote_path;
+use mintmark_doctor::checks::members;
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::disk::{Disk, MODE_SECRET, is_disk_full};
 use tokio::time::Instant;
-
-use super::{Finding, Severity, members};
-use crate::shell::quote_path;
 
 /// Number of timed writes, of which the median is used.
 const PROBE_WRITE_COUNT: usize = 5;

@@ -8,14 +8,15 @@ use ca_server::config::Config;
 use ca_server::config::checked::{JoinConfig, JoinSecret};
 use ca_server::config::limits::{CONNECTIONS, HANDSHAKES};
 use ca_server::config::sinks::SinkTarget;
+use mintmark_cli_common::daemon_role::{DaemonRole, is_systemd_service};
+use mintmark_client::shell::{quote, quote_path};
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::config::ConfigFormat;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::kubernetes::KubernetesAccess;
-use mintmark_vault::kek::{KekSource, PassphraseSource};
+use mintmark_signer::kek::{KekSource, PassphraseSource};
 
-use super::{Finding, Severity};
-use crate::service::{DaemonRole, is_systemd_service, systemd_read_write_paths};
-use crate::shell::{quote, quote_path};
+use crate::service::systemd_read_write_paths;
 
 /// Fewer connections are too few even for a small fleet: an agent holds several while it renews its SVID.
 const CONNECTIONS_MIN: usize = 64;
@@ -354,8 +355,8 @@ fn address(config: &Config) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use ca_server::backup::age::AgeIdentity;
     use ca_server::config::RawConfig;
+    use mintmark_backup::age::AgeIdentity;
     use mintmark_identity::entropy::SystemEntropy;
     use mintmark_runtime::config::parse;
     use mintmark_runtime::disk::{MODE_PUBLIC, MODE_SECRET, OsDisk};

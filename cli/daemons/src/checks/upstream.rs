@@ -1,16 +1,18 @@
 //! Checks that the configured upstream authority can sign the cluster's next authority, and that the resulting chain
 //! verifies. The test certificate is discarded.
 
-use ca_server::authority::upstream::watch::expires_soon;
-use ca_server::authority::upstream::{UpstreamAuthority, UpstreamSetting, sign_trial_authority};
 use ca_server::config::Config;
 use ca_server::config::checked::UpstreamConfig;
+use mintmark_doctor::checks::members;
+use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::cluster::v1::Trouble;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-
-use super::{Finding, Severity, members};
+use mintmark_signer::authority::upstream::watch::expires_soon;
+use mintmark_signer::authority::upstream::{
+    UpstreamAuthority, UpstreamSetting, sign_trial_authority,
+};
 
 /// Returns the finding, if an upstream authority is configured and this user can read its key.
 pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {

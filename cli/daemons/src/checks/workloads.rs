@@ -1,12 +1,11 @@
 //! Checks that the services behind workload attestation, such as the kubelet or a container engine, are reachable. It
 //! uses the agent's own code and configuration.
 
+use mintmark_cli_common::context::Context;
+use mintmark_doctor::finding::{Finding, Severity};
 use node_agent::Config;
 use node_agent::workload::WorkloadAttestors;
 use node_agent::workload::attestor::AttestorDependency;
-
-use super::{Finding, Severity};
-use crate::context::Context;
 
 /// Returns one finding per attestor that depends on an external service.
 pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> Vec<Finding> {

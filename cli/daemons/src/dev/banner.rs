@@ -1,7 +1,7 @@
 //! The banner of a development cluster: what is running, where, and the next steps.
 
-use super::endpoints::Endpoints;
-use crate::shell::quote;
+use mintmark_client::dev_endpoints::Endpoints;
+use mintmark_client::shell::quote;
 
 /// The inputs to the banner.
 #[derive(Debug)]
@@ -119,7 +119,8 @@ impl Banner<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::endpoints::ServerEndpoint;
+    use mintmark_client::dev_endpoints::ServerEndpoint;
+
     use super::*;
 
     fn endpoints(servers: usize) -> Endpoints {

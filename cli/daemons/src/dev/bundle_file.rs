@@ -9,6 +9,9 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mintmark_cli_common::bundle;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
 use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
@@ -18,10 +21,7 @@ use mintmark_workload_api::endpoint::Endpoint;
 use mintmark_workload_api::source::Settings;
 use mintmark_workload_api::source::x509::X509Source;
 
-use super::layout::{DevClusterSpec, DevDirectory};
-use crate::command::bundle;
-use crate::failure::Failure;
-use crate::output::print_note;
+use crate::dev_cluster::layout::{DevClusterSpec, DevDirectory, unusable};
 
 /// How often to poll the servers in the absence of updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ impl BundleFile {
         let there = disk.read(&self.path);
         if there.map_or(true, |there| there != text.as_bytes()) {
             disk.write_atomic(&self.path, text.as_bytes(), 0o644)
-                .map_err(|e| super::unusable(&self.path, &e))?;
+                .map_err(|e| unusable(&self.path, &e))?;
         }
         self.sequence = newest.sequence;
         Ok(true)

@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use mintmark_client::failure::{Exit, Failure};
 use tokio::process::{Child, ChildStdin, Command};
-
-use crate::failure::{Exit, Failure};
 
 /// How long a daemon may take to drain before it is killed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

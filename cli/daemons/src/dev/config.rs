@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
-use super::cluster_options::ClusterOptions;
-use super::layout::{DevDirectory, DevServerSpec};
-use crate::failure::{Exit, Failure};
+use crate::dev_cluster::cluster_options::ClusterOptions;
+use crate::dev_cluster::layout::{DevDirectory, DevServerSpec};
 
 /// A server's configuration file.
 #[derive(Debug, Serialize)]

@@ -45,23 +45,6 @@ impl Interrupts {
     }
 }
 
-/// Returns true if the terminal sends Ctrl-C to this process and its children.
-pub fn is_in_terminal_foreground(disk: &dyn Disk) -> bool {
-    let stat = disk.read(Path::new("/proc/self/stat"));
-    in_foreground(&String::from_utf8_lossy(&stat.unwrap_or_default()))
-}
-
-/// Returns true if `/proc/self/stat` shows a process in its terminal's foreground group (proc_pid_stat(5)).
-fn in_foreground(stat: &str) -> bool {
-    // The command name is in parentheses and may itself contain parentheses.
-    let Some((_, fields)) = stat.rsplit_once(')') else {
-        return false;
-    };
-    let mut fields = fields.split_whitespace().skip(2);
-    let (group, foreground) = (fields.next(), fields.nth(2));
-    group.is_some() && group == foreground
-}
-
 /// Parses the mask of ignored signals from `/proc/self/status`.
 fn ignored(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -95,19 +78,6 @@ mod tests {
                 tokio::time::timeout(Duration::from_secs(10), interrupts.wait_for_signal()).await;
             assert_eq!(heard, Ok(signal));
         }
-    }
-
-    #[test]
-    fn a_process_is_in_the_foreground_when_its_group_is_the_terminals() {
-        let of = |group: i32, foreground: i32| {
-            format!("4711 (a (b) c) S 1 {group} 4700 34816 {foreground} 4194304 99 0")
-        };
-        assert!(in_foreground(&of(4711, 4711)));
-        assert!(!in_foreground(&of(4711, 4700)));
-        // Without a terminal.
-        assert!(!in_foreground(&of(4711, -1)));
-        assert!(!in_foreground(""));
-        assert!(!in_foreground("4711 (sh)"));
     }
 
     #[test]

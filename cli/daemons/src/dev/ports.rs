@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::{Address, Listener};
 
-use super::layout::{DevClusterSpec, DevDirectory};
 use super::relocation::replace_addresses;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use crate::dev_cluster::layout::{DevClusterSpec, DevDirectory};
 
 /// Start of the port range, which is below the ephemeral range. Outgoing connections therefore cannot take a port
 /// before its server binds it, or while the cluster is down.

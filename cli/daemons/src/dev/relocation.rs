@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::{Disk, MODE_SECRET};
 use toml::Value;
 
-use super::layout::DevDirectory;
-use crate::failure::{Exit, Failure};
+use crate::dev_cluster::layout::DevDirectory;
 
 /// Rewrites the paths in existing configuration files to point to this directory.
 pub fn update_paths(layout: &DevDirectory, disk: &dyn Disk) -> Result<(), Failure> {

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use mintmark_cli_common::duration::Seconds;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_runtime::disk::Disk;
 
-use super::DevArgs;
-use super::cluster_options::ClusterOptions;
-use super::layout::{DevClusterSpec, DevDirectory};
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
+use super::args::DevArgs;
+use crate::dev_cluster::cluster_options::ClusterOptions;
+use crate::dev_cluster::layout::{DevClusterSpec, DevDirectory};
 
 /// Default X.509-SVID TTL, short enough to watch SVIDs rotate.
 const X509_TTL: Seconds = Seconds(120);
@@ -112,18 +112,14 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
+    use clap::{Args as _, FromArgMatches as _};
 
-    use super::super::layout::DevServerSpec;
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::dev_cluster::layout::DevServerSpec;
 
     fn args(flags: &[&str]) -> DevArgs {
-        let line = ["mintmark", "dev"].iter().chain(flags);
-        match Cli::try_parse_from(line).unwrap().command {
-            Command::Dev(args) => args,
-            other => panic!("{other:?}"),
-        }
+        let command = DevArgs::augment_args(clap::Command::new("dev")).no_binary_name(true);
+        DevArgs::from_arg_matches(&command.try_get_matches_from(flags).unwrap()).unwrap()
     }
 
     fn plan(flags: &[&str]) -> DevClusterSpec {

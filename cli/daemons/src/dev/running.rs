@@ -9,16 +9,14 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use mintmark_cli_common::exit_message::read_exit_message;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_runtime::disk::Disk;
-
 use tokio::time::Instant;
 
-use super::DevWorkload;
 use super::children::DaemonProcess;
-use super::layout::{AGENT_NAME, DevDirectory};
-use crate::exit_message::read_exit_message;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use crate::dev_cluster::layout::{AGENT_NAME, DevDirectory};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Exit code of a banned or evicted agent (`docs/errors.md`).
@@ -33,6 +31,15 @@ const PREVIOUS_RUN_GRACE: Duration = Duration::from_secs(15);
 const REMOVED_ERROR_PREFIX: &str = "error[MM-1014]";
 /// Start of the final error message of a server whose port or socket is in use.
 const BIND_ERROR_PREFIX: &str = "error[MM-1005]";
+
+/// The identities registered during startup.
+#[derive(Debug)]
+pub struct DevWorkload {
+    /// SPIFFE ID of the user who started the cluster.
+    pub workload_spiffe_id: String,
+    /// Parent ID for entries.
+    pub node_alias: String,
+}
 
 /// The running daemons, with the agent last.
 #[derive(Debug, Default)]

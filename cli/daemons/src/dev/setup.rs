@@ -5,38 +5,39 @@
 
 use std::time::Duration;
 
-use ca_server::cluster::reconcile::VOTERS_MAX;
-use ca_server::state::AGENT_ID_SELECTOR;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::VOTERS_MAX;
 use mintmark_proto::mintmark::agentadmin::v1 as agent_admin;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_proto::spire::agent as agent_api;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use mintmark_proto::spire::entry as entry_api;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::{agent as agent_api, entry as entry_api, types};
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
+use mintmark_state::AGENT_ID_SELECTOR;
 use mintmark_workload_api::client::Client;
 use mintmark_workload_api::endpoint::Endpoint;
 use mintmark_workload_api::error::ClientError;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+use super::args::DevArgs;
 use super::bundle_file::BundleFile;
 use super::children::DaemonProcess;
 use super::config::{self, JoinConfig};
-use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec, LOGS_DIRECTORY};
 use super::requested_cluster::cluster_options;
-use super::running::RunningDaemons;
-use super::{DevArgs, DevWorkload};
-use crate::command::entry::document::{EntryDocument, SelectorDocument, spiffe_id_to_wire};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use super::running::{DevWorkload, RunningDaemons};
+use crate::dev_cluster::layout::{
+    AGENT_NAME, DevClusterSpec, DevDirectory, DevServerSpec, LOGS_DIRECTORY, unusable,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A cluster with all servers running elects a leader within this time.
@@ -74,6 +75,14 @@ struct StartedCluster<'a> {
     context: &'a Context,
 }
 
+/// An entry with one selector, given as its type and value.
+struct NewEntry<'a> {
+    id: String,
+    spiffe_id: &'a str,
+    parent_id: &'a str,
+    selector: (&'static str, String),
+}
+
 /// A cluster that has a leader.
 struct LeadingServer<'a> {
     status: cluster::Status,
@@ -95,7 +104,7 @@ impl StartedCluster<'_> {
         ] {
             let path = self.layout.root().join(name);
             disk.create_dir_all(&path, mode)
-                .map_err(|e| super::unusable(&path, &e))?;
+                .map_err(|e| unusable(&path, &e))?;
         }
         Ok(())
     }
@@ -249,14 +258,13 @@ impl StartedCluster<'_> {
             workload_spiffe_id: id,
             node_alias: format!("spiffe://{trust_domain}/node/dev"),
         };
-        let entry = EntryDocument {
+        let entry = NewEntry {
             id: DEVELOPMENT_USER_ENTRY_ID.to_owned(),
-            spiffe_id: ready.workload_spiffe_id.clone(),
-            parent_id: ready.node_alias.clone(),
-            selectors: vec![SelectorDocument::Text(format!("unix:uid:{uid}"))],
-            ..EntryDocument::default()
+            spiffe_id: &ready.workload_spiffe_id,
+            parent_id: &ready.node_alias,
+            selector: ("unix", format!("uid:{uid}")),
         };
-        self.create("register you", &entry, leading_server).await?;
+        self.create("register you", entry, leading_server).await?;
         Ok(ready)
     }
 
@@ -360,18 +368,14 @@ impl StartedCluster<'_> {
         else {
             return false;
         };
-        let entry = EntryDocument {
+        let entry = NewEntry {
             // Use the ID of the entry that a join token creates.
             id: format!("join-token-{token}"),
-            spiffe_id: ready.node_alias.clone(),
-            parent_id: status.agent_id.clone(),
-            selectors: vec![SelectorDocument::Text(format!(
-                "{AGENT_ID_SELECTOR}:{}",
-                status.agent_id
-            ))],
-            ..EntryDocument::default()
+            spiffe_id: &ready.node_alias,
+            parent_id: &status.agent_id,
+            selector: (AGENT_ID_SELECTOR, status.agent_id.clone()),
         };
-        if let Err(failure) = self.create("name the node", &entry, found).await {
+        if let Err(failure) = self.create("name the node", entry, found).await {
             print_note(&failure.to_string());
         }
         true
@@ -381,11 +385,22 @@ impl StartedCluster<'_> {
     async fn create(
         &self,
         operation: &str,
-        entry: &EntryDocument,
+        entry: NewEntry<'_>,
         found: &LeadingServer<'_>,
     ) -> Result<(), Failure> {
+        let (kind, value) = entry.selector;
+        let entry = types::Entry {
+            id: entry.id,
+            spiffe_id: Some(spiffe_id_to_wire("spiffe_id", entry.spiffe_id)?),
+            parent_id: Some(spiffe_id_to_wire("parent_id", entry.parent_id)?),
+            selectors: vec![types::Selector {
+                r#type: kind.to_owned(),
+                value,
+            }],
+            ..types::Entry::default()
+        };
         let asked = entry_api::BatchCreateEntryRequest {
-            entries: vec![entry.to_wire()?],
+            entries: vec![entry],
             output_mask: None,
         };
         let made = self
@@ -437,7 +452,7 @@ impl StartedCluster<'_> {
             .create(true)
             .append(true)
             .open(&path);
-        let log = log.map_err(|e| super::unusable(&path, &e))?;
+        let log = log.map_err(|e| unusable(&path, &e))?;
         running.add(DaemonProcess::start(
             name,
             role,
@@ -451,14 +466,14 @@ impl StartedCluster<'_> {
         let path = self.layout.config_path(name);
         let disk = &*self.context.host.disk;
         disk.write_atomic(&path, text.as_bytes(), 0o600)
-            .map_err(|e| super::unusable(&path, &e))
+            .map_err(|e| unusable(&path, &e))
     }
 
     fn write_token(&self, daemon: &str, text: &str) -> Result<std::path::PathBuf, Failure> {
         let path = self.layout.join_token_path(daemon);
         let disk = &*self.context.host.disk;
         disk.write_atomic(&path, text.as_bytes(), 0o600)
-            .map_err(|e| super::unusable(&path, &e))?;
+            .map_err(|e| unusable(&path, &e))?;
         Ok(path)
     }
 

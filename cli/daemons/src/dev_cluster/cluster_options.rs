@@ -1,31 +1,9 @@
 //! The TTLs and signature mode of a development cluster.
 
-use clap::ValueEnum;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::post_quantum::PostQuantumMode;
 use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
 use serde::{Deserialize, Serialize};
-
-use crate::duration::Seconds;
-
-/// Post-quantum mode of the trust domain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PostQuantumMode {
-    /// ECDSA P-256 only.
-    #[default]
-    Off,
-    /// ECDSA P-256 and ML-DSA-65 in one certificate.
-    Hybrid,
-}
-
-impl PostQuantumMode {
-    /// Returns the value used in configuration files.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Off => "off",
-            Self::Hybrid => "hybrid",
-        }
-    }
-}
 
 /// Options written to every server's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mintmark_client::dev_endpoints;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::shell::quote_path;
 use mintmark_runtime::host::Host;
 use tokio::time::Instant;
 
 use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory};
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::shell::quote_path;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The daemons of a killed `mintmark dev` exit within this time.
@@ -35,7 +36,7 @@ impl ExistingDevCluster {
 
     /// Returns the command that starts the whole cluster.
     pub fn start_command(&self) -> String {
-        format!("mintmark dev --dir {}", quote_path(self.layout.root()))
+        dev_endpoints::start_command(self.layout.root())
     }
 
     /// Returns the command that creates a new join token for the agent. A running `mintmark dev` does the rest.

@@ -5,11 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
+use mintmark_client::dev_endpoints::{ENDPOINTS_FILE, SPEC_FILE};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::Disk;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_options::ClusterOptions;
-use crate::failure::{Exit, Failure};
 
 /// Name of the agent. All other daemons are servers.
 pub const AGENT_NAME: &str = "agent";
@@ -78,12 +79,12 @@ impl DevDirectory {
     }
 
     pub fn spec_path(&self) -> PathBuf {
-        self.root.join("dev.json")
+        self.root.join(SPEC_FILE)
     }
 
     /// Returns the file that lists addresses and sockets for scripts.
     pub fn endpoints_path(&self) -> PathBuf {
-        self.root.join("endpoints.json")
+        self.root.join(ENDPOINTS_FILE)
     }
 
     /// Returns the PEM trust bundle file for scripts.
@@ -189,6 +190,15 @@ pub fn write_json<T: Serialize>(disk: &dyn Disk, path: &Path, value: &T) -> Resu
     text.push(b'\n');
     disk.write_atomic(path, &text, 0o644)
         .map_err(|e| failed(&e))
+}
+
+pub(crate) fn unusable(path: &Path, cause: &std::io::Error) -> Failure {
+    Failure::new(
+        "MM-3100",
+        Exit::Failure,
+        format!("cannot use {}", path.display()),
+    )
+    .with_cause(cause)
 }
 
 fn unreadable(path: &Path, cause: &dyn std::error::Error) -> Failure {

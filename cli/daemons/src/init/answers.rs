@@ -3,19 +3,16 @@
 //! Without a terminal there are no prompts, and a missing value is an error that names its flag.
 
 use std::io::IsTerminal as _;
-use std::path::Path;
 
-use ca_server::app::was_admitted;
-use ca_server::config::checked::{Config, DEFAULT_API_PORT};
+use mintmark_cli_common::context::Context;
+use mintmark_client::connect::{invalid_flag_error, parse_address_flag};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_runtime::network::Address;
 
-use super::{InitArgs, server_config_file};
-use crate::connect::{invalid_flag_error, parse_address_flag};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::installation::DaemonPaths;
-use crate::output::print_note;
+use super::args::InitArgs;
 
 /// The inputs to a server's configuration.
 #[derive(Debug)]
@@ -82,58 +79,7 @@ impl InitAnswers {
     }
 }
 
-/// Rejects answers that contradict an existing configuration, and returns true if the file was changed. Only a server
-/// with no cluster, because its disk was lost or it was abandoned, may change its join target.
-pub fn reconcile_existing_config(
-    args: &InitArgs,
-    paths: &DaemonPaths,
-    context: &Context,
-) -> Result<bool, Failure> {
-    let mut config = load(&paths.config, context)?;
-    let has_cluster = was_admitted(&*context.host.disk, &config.data_dir);
-    let mut has_changed = false;
-    if let Some(join) = join(args)?.filter(|_| !has_cluster) {
-        has_changed = server_config_file::update_join_target(&join, paths, context)?;
-        config = load(&paths.config, context)?;
-    }
-    let known = [
-        (
-            "--trust-domain",
-            &args.trust_domain,
-            Some(config.trust_domain.to_string()),
-        ),
-        (
-            "--join",
-            &args.join,
-            config.join.map(|join| join.address.to_string()),
-        ),
-    ];
-    for (flag, given, there) in known {
-        if given.is_some() && *given != there {
-            let what = format!(
-                "{} is there already, and has another {flag}",
-                paths.config.display()
-            );
-            let there = there.unwrap_or_else(|| "nothing".to_owned());
-            return Err(Failure::new("MM-3514", Exit::Conflict, what)
-                .with_reason(format!("it has {there}; nothing was changed"))
-                .with_next_step(
-                    "omit the flag to continue with that server; to start over, move the file away",
-                ));
-        }
-    }
-    Ok(has_changed)
-}
-
-/// Loads a configuration as the server would.
-fn load(path: &Path, context: &Context) -> Result<Config, Failure> {
-    ca_server::app::load_file(&context.host, path).map_err(|error| {
-        let error = ca_server::RunError::from(ca_server::StartError::from(error));
-        Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Usage)
-    })
-}
-
-fn join(args: &InitArgs) -> Result<Option<JoinAnswers>, Failure> {
+pub fn join(args: &InitArgs) -> Result<Option<JoinAnswers>, Failure> {
     let (Some(given), Some(pin)) = (&args.join, &args.pin) else {
         return Ok(None);
     };

@@ -2,6 +2,10 @@
 //!
 //! An offline agent still holds its name, because it can return without a new token.
 
+use mintmark_cli_common::join_token::is_join_token_alias;
+use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::Failure;
 use mintmark_proto::spire::agent::GetAgentRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::entry::ListEntriesRequest;
@@ -9,11 +13,6 @@ use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use tonic::Code;
 use tonic::transport::Channel;
-
-use crate::command::entry::changes::is_join_token_alias;
-use crate::command::entry::document::{EntryDocument, spiffe_id_to_wire};
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::failure::Failure;
 
 /// Returns the agent that joined with this name, unless it was banned or evicted.
 pub async fn find_active_agent_by_name(
@@ -30,15 +29,22 @@ pub async fn find_active_agent_by_name(
         ..ListEntriesRequest::default()
     });
     let found = send_request("look for the agents with this name", asked).await?;
-    let found = found.entries.iter().map(EntryDocument::from_wire);
     let mut agents = AgentClient::new(channel.clone());
-    for entry in found.filter(|entry| is_join_token_alias(&entry.id)) {
+    for entry in found
+        .entries
+        .into_iter()
+        .filter(|entry| is_join_token_alias(&entry.id))
+    {
+        let Some(parent) = entry.parent_id else {
+            continue;
+        };
+        let agent_id = spiffe_id_from_wire(&parent);
         let asked = GetAgentRequest {
-            id: Some(spiffe_id_to_wire("the agent", &entry.parent_id)?),
+            id: Some(parent),
             output_mask: None,
         };
         match agents.get_agent(asked).await {
-            Ok(agent) if !agent.get_ref().banned => return Ok(Some(entry.parent_id)),
+            Ok(agent) if !agent.get_ref().banned => return Ok(Some(agent_id)),
             Ok(_) => {}
             Err(status) if status.code() == Code::NotFound => {}
             Err(status) => return Err(Failure::from_status("look at an agent", &status)),

@@ -1,5 +1,13 @@
 //! The final output of `mintmark init`: the server's status, the join commands and any security warnings.
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::invitation::Invitation;
+use mintmark_cli_common::join_token::token_id;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::connect::{send_request, socket_channel};
+use mintmark_client::failure::Failure;
+use mintmark_client::installation::Installation;
+use mintmark_doctor::finding::{BACKUP_INSTRUCTIONS, Finding, Severity};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -8,15 +16,9 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::{InitArgs, machine_name};
-use crate::checklist::{self, BACKUP_INSTRUCTIONS, Finding, Severity};
-use crate::command::entry::document::spiffe_id_to_wire;
-use crate::command::token::token_id;
-use crate::connect::{send_request, socket_channel};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::installation::Installation;
-use crate::invitation::Invitation;
+use super::args::InitArgs;
+use super::machine_name;
+use crate::checks;
 
 /// The inputs to the report.
 pub struct InitReport<'a> {
@@ -93,7 +95,7 @@ impl InitReport<'_> {
                 }
             }
         }
-        let mut findings = checklist::check_server(&places.config, self.context).await;
+        let mut findings = checks::check_server(&places.config, self.context).await;
         findings.retain(|finding| finding.severity >= Severity::Warning);
         let document = InitDocument {
             address: invitation.local_server_address().to_owned(),

@@ -4,16 +4,17 @@
 
 use std::path::{Path, PathBuf};
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::is_systemd_service;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::installation::DaemonPaths;
 use mintmark_runtime::config::ConfigFormat;
 use mintmark_runtime::disk::MODE_PUBLIC;
 use mintmark_runtime::network::Address;
 use serde::Serialize;
 
 use super::answers::{self, InitAnswers};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::installation::DaemonPaths;
-use crate::service::{RunMode, is_systemd_service};
+use crate::service::RunMode;
 
 /// First line of every generated file.
 pub const GENERATED_HEADER: &str =

@@ -6,20 +6,20 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mintmark_cli_common::agent_presence::{
+    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
+};
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Status};
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use tonic::transport::Channel;
 
-use super::{Finding, Severity};
-use crate::agent_presence::{
-    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
-};
-use crate::command::entry::document::spiffe_id_from_wire;
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::consistency::Consistency;
-use crate::service::DaemonRole;
+use crate::finding::{Finding, Severity};
 
 /// Page size and page limit for listing agents.
 const PAGE_SIZE: i32 = 500;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use mintmark_audit::forecast::{retention_period, time_until_full};
+use mintmark_events::forecast::{retention_period, time_until_full};
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Member, Status};
 
-use super::{Finding, Severity};
+use crate::finding::{Finding, Severity};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// A disk should have room for this many days.

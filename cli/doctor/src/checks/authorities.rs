@@ -5,7 +5,7 @@ use mintmark_identity::svid::x509::subject::DEVELOPMENT_SUBJECT_MARKER;
 use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesResponse, Status};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 
-use super::{Finding, Severity};
+use crate::finding::{Finding, Severity};
 
 /// The next authority activates with a sixth of the current one's lifetime left. With only an eighth left, rotation is
 /// stuck.

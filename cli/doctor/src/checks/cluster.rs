@@ -2,37 +2,16 @@
 
 use std::time::Duration;
 
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::upgrade::UpgradeProgress;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1::{Status, Witnesses};
 use mintmark_proto::mintmark::state::v1::WitnessMode;
 
-use super::{BACKUP_INSTRUCTIONS, Finding, Severity, members, release};
-use crate::service::DaemonRole;
-use crate::upgrade::UpgradeProgress;
-
-/// Findings that are the same on every server of a cluster.
-pub const CLUSTER_FINDING_IDS: [&str; 19] = [
-    "emergency",
-    "split",
-    "compromise",
-    "pins",
-    "quorum",
-    "servers",
-    "agents",
-    "agent-names",
-    "states",
-    "backup",
-    "restore",
-    "witnesses",
-    "upgrade",
-    "development",
-    "authorities",
-    "tainted",
-    "issuer",
-    "jwt-svids",
-    "federation",
-];
+use super::daemon::release_finding;
+use super::members;
+use crate::finding::{BACKUP_INSTRUCTIONS, Finding, Severity};
 
 /// A lower open-file limit is too small for the agents of a medium-sized cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
@@ -58,7 +37,7 @@ pub fn cluster_findings(
         witnesses(status),
         compromise(status),
         pins(status),
-        release(DaemonRole::Server, &status.version, restart_command),
+        release_finding(DaemonRole::Server, &status.version, restart_command),
         upgrade(status),
         open_files(status, restart_command),
     ]

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use ca_server::federation::refresh::is_trust_problem;
+use mintmark_cli_common::federation::list_domains;
+use mintmark_client::consistency::Consistency;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::partner_bundle::is_trust_problem;
 use mintmark_proto::mintmark::federation::v1::Domain;
 use tonic::transport::Channel;
 
-use super::{Finding, Severity};
-use crate::command::federation::list_domains;
-use crate::consistency::Consistency;
+use crate::finding::{Finding, Severity};
 
 /// How long an endpoint may be unreachable before that is a warning. It may just be restarting.
 const OUTAGE_MAX: Duration = Duration::from_mins(10);

@@ -6,8 +6,12 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use mintmark_cli_common::bundle::fetch_bundle;
+use mintmark_cli_common::oidc::GOOGLE_SUBJECT_BYTES_MAX;
+use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_governance::openid::{DISCOVERY_PATH, IssuerError, OpenIdKeySet, check_issuer};
 use mintmark_identity::bundle::Bundle;
-use mintmark_identity::openid::{DISCOVERY_PATH, IssuerError, OpenIdKeySet, check_issuer};
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -19,11 +23,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
-use super::{Finding, Severity};
-use crate::command::bundle::fetch_bundle;
-use crate::command::entry::document::spiffe_id_from_wire;
-use crate::command::oidc::GOOGLE_SUBJECT_BYTES_MAX;
-use crate::connect::RESPONSE_BYTES_MAX;
+use crate::finding::{Finding, Severity};
 
 /// IDs of the findings about the issuer and about the tokens.
 const ISSUER_FINDING_ID: &str = "issuer";

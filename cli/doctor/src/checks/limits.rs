@@ -2,7 +2,7 @@
 
 use mintmark_proto::mintmark::cluster::v1::{Member, Status, Trouble};
 
-use super::{Finding, Severity};
+use crate::finding::{Finding, Severity};
 
 const CONNECTION_LIMIT: &str = "connection-limit";
 const CONNECTION_OVERLOAD: &str = "connection-overload";

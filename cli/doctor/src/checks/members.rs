@@ -5,7 +5,8 @@
 
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
-use super::{Finding, KEK_LOCATION_HINT, Severity, audit_disk, replication};
+use super::{audit_disk, replication};
+use crate::finding::{Finding, KEK_LOCATION_HINT, Severity};
 
 /// A disk with less than 1/N free is nearly full. The alert `MintmarkDiskNearlyFull` uses the same threshold.
 const NEARLY_FULL_DIVISOR: u64 = 10;

@@ -2,7 +2,7 @@
 
 use mintmark_proto::mintmark::cluster::v1::{OtherPart, Status};
 
-use super::{Finding, Severity};
+use crate::finding::{Finding, Severity};
 
 /// Findings whose advice would make a split cluster worse.
 const MISLEADING_DURING_SPLIT: [&str; 2] = ["quorum", "servers"];

@@ -6,11 +6,11 @@
 
 use std::path::Path;
 
+use mintmark_cli_common::daemon_role::DaemonRole;
 use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 
-use super::{Finding, Severity};
 use crate::cluster_probe::CommitOutcome;
-use crate::service::DaemonRole;
+use crate::finding::{Finding, Severity};
 
 /// Returns the quorum and server count findings. `config_path` is the local server's configuration.
 pub fn quorum_findings(status: &Status, config_path: &Path) -> [Finding; 2] {

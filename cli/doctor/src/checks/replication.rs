@@ -2,8 +2,8 @@
 
 use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 
-use super::{Finding, Severity};
 use crate::cluster_probe::ReplicationFigures;
+use crate::finding::{Finding, Severity};
 
 /// The default timeouts are made for 300 ms; this leaves room for jitter.
 const ROUND_TRIP_MAX_MS: f64 = 400.0;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::Failure;
+use mintmark_daemon_commands::backup::BackupFileArgs;
 use mintmark_proto::convert::entry::entry_to_spire;
 
-use super::open_backup::BackupFileArgs;
 use crate::command::entry::document::{self, EntryDocument};
 use crate::command::entry::export;
-use crate::context::Context;
-use crate::failure::Failure;
 
 /// Arguments of `mintmark backup entries`.
 #[derive(Debug, Args)]

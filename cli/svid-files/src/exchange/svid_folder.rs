@@ -6,6 +6,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure, write_error};
+use mintmark_client::remote::session::SessionKey;
+use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_bytes;
@@ -15,12 +19,8 @@ use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use tokio::process::Command;
 
-use crate::context::Context;
-use crate::failure::{Exit, Failure, write_error};
-use crate::remote::session::SessionKey;
-use crate::svid_files::file_layout::{FileLayout, FileOptions};
-use crate::svid_files::file_set;
-use crate::workload_api::IdentityChoice;
+use crate::file_layout::{FileLayout, FileOptions};
+use crate::file_set;
 
 /// File name of the first token. Further tokens are numbered from 2.
 const TOKEN_FILE: &str = "token";

@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http::StatusCode;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::WebClient;
 use serde::Deserialize;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 /// Variables with the GitHub Actions token endpoint and its credential.
 const GITHUB_URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";

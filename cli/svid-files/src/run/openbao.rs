@@ -13,6 +13,13 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use mintmark_cli_common::certificates::read_certificates;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::oidc::role_name;
+use mintmark_cli_common::output::RetryWarnings;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::workload_api::{self, workload_api_failure};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::client::HttpClient;
@@ -20,13 +27,6 @@ use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
 use mintmark_runtime::tls::web::WebTrust;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-
-use crate::command::oidc::role_name;
-use crate::command::x509::inspect::read_certificates;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{RetryWarnings, print_note};
-use crate::workload_api::{self, workload_api_failure};
 
 /// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use mintmark_identity::workload_secret::{SecretName, SecretNameError};
+use mintmark_governance::workload_secret::{SecretName, SecretNameError};
 use thiserror::Error;
 
 /// Prefix of a reference to a secret in OpenBao or Vault.

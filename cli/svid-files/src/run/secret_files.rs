@@ -8,16 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::RetryWarnings;
+use mintmark_client::failure::{Exit, Failure, write_error};
 use mintmark_identity::entropy::{draw_bytes, draw_u64};
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
-use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
 use super::workload_secret::WorkloadSecretStream;
-use crate::context::Context;
-use crate::failure::{Exit, Failure, write_error};
-use crate::output::RetryWarnings;
 
 /// Linux's in-memory file system shared by all users.
 const SHARED_MEMORY: &str = "/dev/shm";
@@ -158,11 +157,20 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     Ok(folder)
 }
 
+#[cfg(target_os = "linux")]
 fn is_in_memory(folder: &Path) -> bool {
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+
     statfs(folder).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC)
 }
 
+#[cfg(not(target_os = "linux"))]
+fn is_in_memory(folder: &Path) -> bool {
+    nix::sys::statfs::statfs(folder).is_ok_and(|found| found.filesystem_type_name() == "tmpfs")
+}
+
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

@@ -1,7 +1,12 @@
 //! Fetches cluster secrets from the local agent.
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::connect::{channel_options, socket_channel};
+use mintmark_client::error_index::find_error_code;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::workload_api::{endpoint, workload_api_failure};
+use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::secret::SecretBytes;
-use mintmark_identity::workload_secret::SecretName;
 use mintmark_proto::mintmark::secrets::v1::workload_secrets_client::WorkloadSecretsClient;
 use mintmark_proto::mintmark::secrets::v1::{WatchSecretRequest, WatchSecretResponse};
 use mintmark_runtime::dial::DialTarget;
@@ -10,12 +15,6 @@ use mintmark_workload_api::client::SecurityHeader;
 use mintmark_workload_api::endpoint::Endpoint;
 use mintmark_workload_api::error::ClientError;
 use tonic::{Code, Status, Streaming};
-
-use crate::connect::{channel_options, socket_channel};
-use crate::context::Context;
-use crate::error_index::find_error_code;
-use crate::failure::{Exit, Failure};
-use crate::workload_api::{endpoint, workload_api_failure};
 
 /// The values of one secret, starting with the current one.
 pub struct WorkloadSecretStream {

@@ -1,0 +1,33 @@
+//! Warns the operator when a restore affects federation partners.
+
+use mintmark_cli_common::federation::{SEND_INVITATION, name_partners};
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
+use mintmark_state::State;
+
+/// Describes what restoring `backup` means for partners. `is_superseded` is true if an authority that the backup lacks
+/// is known to have become active since.
+pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Option<String> {
+    let domains = backup.federated_domains();
+    let domains = domains.map(|one| one.trust_domain().as_str());
+    let partners = name_partners(domains, backup.bundle_pollers(backup.last_command_time()))?;
+    let has_usable_authority = backup.authorities(AuthorityKind::X509).any(|one| {
+        matches!(
+            one.state(),
+            AuthorityState::Active | AuthorityState::Published
+        ) && !one.tainted
+            && now.unix_millis() < one.not_after_ms
+    });
+    let outlook = match has_usable_authority && !is_superseded {
+        true => {
+            "They keep working, unless the cluster replaced its authorities or was restored after the backup. If their fetches fail"
+        }
+        false => {
+            "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
+                  Web PKI certificate or an upstream root. After the restore"
+        }
+    };
+    Some(format!(
+        "warning: the restore affects federation partners: {partners}. {outlook}, {SEND_INVITATION}"
+    ))
+}

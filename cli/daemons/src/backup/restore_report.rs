@@ -1,0 +1,52 @@
+//! Reports the outcome of a restore or a recovery, and the steps that remain.
+
+use std::path::Path;
+
+use ca_server::restore::RestoreError;
+use mintmark_backup::restore::RestoreReport;
+use mintmark_backup::restore::denials::LostDenial;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
+use mintmark_client::failure::{Exit, Failure};
+
+use super::manual_steps::{describe_manual_denials, manual_steps};
+
+pub fn print_restore_report(
+    report: &RestoreReport,
+    config: &Path,
+    context: &Context,
+) -> Result<(), Failure> {
+    let repeated = report.replayed_denial_count;
+    let result = record! {
+        "epoch": report.epoch => label("epoch");
+        "node_id": report.node_id;
+        "known_until": report.known_until.to_string() => label("state of");
+        "entries": report.entries => label("entries");
+        "agents": report.agents => label("agents");
+        "repeated_denials": repeated => label("denials"), text(format!("{repeated} repeated"));
+        "trust_domain_key_pin": hex::encode(report.pin) => label("join pin");
+    };
+    let next = format!(
+        "start the server with `{}`, then let others join with `mintmark token server`. Agents return by themselves",
+        DaemonRole::Server.start_command(config)
+    );
+    context
+        .output
+        .print_record(&with_remaining_steps(result, &report.manual_denials, &next))
+}
+
+/// Appends the denials that need an operator, and the next step.
+pub fn with_remaining_steps(result: Record, manual: &[LostDenial], next: &str) -> Record {
+    let mut result =
+        result.and(record! { "by_hand": describe_manual_denials(manual) => omit_empty });
+    for step in manual_steps(manual) {
+        result = result.and(record! { _: step => label("by hand") });
+    }
+    result.and(record! { _: next => label("next") })
+}
+
+pub fn restore_failure(error: &RestoreError) -> Failure {
+    Failure::new("MM-3555", Exit::Failure, "the cluster is not restored").with_cause(error)
+}

@@ -1,0 +1,139 @@
+//! Checks of the local daemons: their configuration files, keys, disks and admin sockets.
+//!
+//! `mintmark doctor` prints all findings, and `mintmark init` and `mintmark config check` the open ones.
+
+mod agent;
+pub mod agent_files;
+mod denied_agent;
+pub mod development;
+mod machine;
+mod server_file;
+pub mod upstream;
+mod workloads;
+
+use std::path::Path;
+
+use ca_server::config::Config;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::connect::{send_request, socket_channel};
+use mintmark_client::shell::quote_path;
+use mintmark_doctor::check_cluster;
+use mintmark_doctor::checks::daemon::failed_request_finding;
+use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_proto::mintmark::agentadmin::v1 as admin;
+use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
+use node_agent::config::AttestationEvidence;
+
+pub use self::server_file::check_server_config;
+pub use self::workloads::check_attestor_dependencies;
+
+/// Checks the server that a configuration file describes, and its cluster.
+pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
+    let config = match ca_server::app::load_file(&context.host, path) {
+        Ok(config) => config,
+        Err(error) => return vec![unusable(path, &error)],
+    };
+    let disk = &context.host.disk;
+    let start = DaemonRole::Server.start_command(path);
+    // Check the disk first: a server with a full disk does not start, whatever else is wrong.
+    let mut findings = machine::check_disk(&config.data_dir, disk, &start).await;
+    let is_full = findings
+        .iter()
+        .any(|one| one.severity == Severity::Critical);
+    findings.extend(check_server_config(&config, path, &**disk));
+    findings.extend(upstream::finding(&config, &context.host).await);
+    findings.push(machine::check_secret_files(&secrets(&config), &**disk));
+    let name = config.name.as_str();
+    let mut findings: Vec<Finding> = findings.into_iter().map(|one| one.about(name)).collect();
+    match context
+        .host
+        .network
+        .connect_unix(&config.listen.admin_socket)
+        .await
+    {
+        Err(_) if is_full => findings.push(without_room().about(name)),
+        Err(error) => findings.push(down(DaemonRole::Server, path, &error).about(name)),
+        Ok(_probe) => {
+            let channel = socket_channel(&context.host, &config.listen.admin_socket);
+            let key = server_file::kek_location_hint(&config, path);
+            let mut told = check_cluster(channel, Some((path, &key)), context).await;
+            // Prefer local findings, which have more specific advice.
+            let is_known = |one: &Finding| {
+                let same = |known: &Finding| known.id == one.id && known.severity > Severity::Ok;
+                one.about == name && findings.iter().any(same)
+            };
+            told.retain(|one| !is_known(one));
+            findings.extend(
+                told.into_iter()
+                    .map(|one| one.about_unless_cluster_wide(name)),
+            );
+        }
+    }
+    findings
+}
+
+/// Checks the agent that a configuration file describes.
+pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
+    let config = match node_agent::config::load(&*context.host.disk, path) {
+        Ok(config) => config,
+        Err(error) => return vec![unusable(path, &error).about("agent")],
+    };
+    let disk = &*context.host.disk;
+    let private = [config.keys_dir.clone(), config.admin_socket_path.clone()];
+    let mut findings = vec![machine::check_secret_files(&private, disk)];
+    if let AttestationEvidence::Method(method) = &config.evidence {
+        findings.push(agent::check_attestation_evidence(&*method.attestor(&context.host)).await);
+    }
+    findings.extend(agent_files::findings(&config, disk));
+    findings.extend(check_attestor_dependencies(&config, context).await);
+    let socket = &config.admin_socket_path;
+    if let Err(error) = context.host.network.connect_unix(socket).await {
+        let denied = denied_agent::finding(path, &context.host);
+        findings.push(denied.unwrap_or_else(|| down(DaemonRole::Agent, path, &error)));
+    } else {
+        let restart = DaemonRole::Agent.restart_command(path);
+        let mut client = AgentAdminClient::new(socket_channel(&context.host, socket));
+        let asked = client.get_status(admin::GetStatusRequest {});
+        match send_request("ask the agent", asked).await {
+            Ok(status) => findings.extend(agent::agent_findings(&status, context.now(), &restart)),
+            Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
+        }
+    }
+    let named = findings.into_iter().map(|finding| finding.about("agent"));
+    named.collect()
+}
+
+/// Returns the server's paths that must be private to its user.
+fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
+    vec![
+        config.keys_dir.clone(),
+        config.data_dir.clone(),
+        config.listen.admin_socket.clone(),
+    ]
+}
+
+fn unusable(path: &Path, error: &dyn std::error::Error) -> Finding {
+    let first = mintmark_runtime::error_text::describe_with_causes(error);
+    Finding::new("configuration", Severity::Critical, first)
+        .with_reason("the daemon does not start with it")
+        .fix(format!("mintmark config check {}", quote_path(path)))
+}
+
+fn down(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
+    if error.kind() == std::io::ErrorKind::PermissionDenied {
+        let what = format!("the {} was not asked: its socket is private", role.name());
+        return Finding::new("running", Severity::Warning, what).fix("sudo mintmark doctor");
+    }
+    let what = format!("the {} does not run", role.name());
+    Finding::new("running", Severity::Critical, what)
+        .with_reason("it is configured, but nobody answers at its private socket")
+        .fix(role.start_command(path))
+}
+
+/// Returns the finding for a server that is stopped because its disk is full.
+fn without_room() -> Finding {
+    let what = "the server does not run, because its disk is full";
+    Finding::new("running", Severity::Critical, what)
+        .fix("free some space first: the finding `disk-space` says how")
+}

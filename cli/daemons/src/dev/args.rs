@@ -1,0 +1,48 @@
+//! The arguments of `mintmark dev`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::post_quantum::PostQuantumMode;
+use mintmark_identity::trust_domain::TrustDomain;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  mintmark dev                                   one server and one agent, until Ctrl-C
+  mintmark dev --servers 3 --x509-ttl 30s        three servers; watch SVIDs rotate
+  mintmark dev --pq hybrid                       a post-quantum signature on each certificate
+  mintmark dev --dir ./cluster                   keep the state for the next start
+  mintmark dev --exec -- mintmark x509 fetch     run a command with an identity
+
+--exec sets SPIFFE_ENDPOINT_SOCKET and MINTMARK_DIR for the command, and ends with its exit code.
+
+A directory remembers the flags of its first start. Later starts need only --dir, and refuse flags
+that differ.")]
+pub struct DevArgs {
+    /// Number of servers (default: 1).
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
+    pub servers: Option<u8>,
+    /// Store state in this directory and reuse it on the next start.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Trust domain name (default: generated).
+    #[arg(long, value_name = "NAME", value_parser = TrustDomain::from_id_or_name)]
+    pub trust_domain: Option<TrustDomain>,
+    /// X.509-SVID TTL (default: 2m).
+    #[arg(long, value_name = "DURATION")]
+    pub x509_ttl: Option<Seconds>,
+    /// Authority TTL. Must be at least six times the SVID TTL.
+    #[arg(long, value_name = "DURATION")]
+    pub ca_ttl: Option<Seconds>,
+    /// Post-quantum signature mode (default: off).
+    #[arg(long, value_enum)]
+    pub pq: Option<PostQuantumMode>,
+    /// Run a command once it can fetch an SVID, and stop the cluster when the command exits.
+    #[arg(long, requires = "command")]
+    pub exec: bool,
+    /// Command for --exec, given after `--`.
+    #[arg(last = true, value_name = "CMD", requires = "exec")]
+    pub command: Vec<String>,
+}

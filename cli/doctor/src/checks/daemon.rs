@@ -1,0 +1,31 @@
+//! Findings that apply to servers and agents alike.
+
+use mintmark_cli_common::daemon_role::DaemonRole;
+use mintmark_client::failure::{Exit, Failure};
+
+use crate::finding::{Finding, Severity};
+
+/// Checks that a daemon runs the installed release.
+pub fn release_finding(role: DaemonRole, running: &str, restart: &str) -> Finding {
+    let (daemon, own) = (role.name(), env!("CARGO_PKG_VERSION"));
+    if running == own {
+        return Finding::ok("release", format!("the {daemon} runs this release, {own}"));
+    }
+    let what = format!("the {daemon} runs {running}, but {own} is installed");
+    Finding::new("release", Severity::Warning, what)
+        .with_reason("an upgrade takes effect when the daemon starts again")
+        .fix(restart)
+}
+
+/// Returns the finding for a failed status request. A permission error is only informational, since the server did
+/// respond.
+pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
+    let reason = failure.reason();
+    if failure.exit() == Exit::Denied {
+        let what = format!("it answers, but you may not see how the cluster stands: {reason}");
+        return Finding::new("running", Severity::Info, what)
+            .fix("ask somebody with the role auditor, security or admin to run `mintmark doctor`");
+    }
+    let what = format!("it does not answer: {reason}");
+    Finding::new("running", Severity::Critical, what).fix(restart)
+}

@@ -1,0 +1,226 @@
+//! The result of a check, and how results are printed.
+//!
+//! Finding IDs are stable. Following a finding's advice clears it.
+
+use clap::ValueEnum;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
+use mintmark_client::failure::{Exit, Failure};
+use serde::Serialize;
+
+/// Findings that are the same on every server of a cluster.
+const CLUSTER_FINDING_IDS: [&str; 19] = [
+    "emergency",
+    "split",
+    "compromise",
+    "pins",
+    "quorum",
+    "servers",
+    "agents",
+    "agent-names",
+    "states",
+    "backup",
+    "restore",
+    "witnesses",
+    "upgrade",
+    "development",
+    "authorities",
+    "tainted",
+    "issuer",
+    "jwt-svids",
+    "federation",
+];
+
+/// Findings about one server whose text differs slightly each time, or by who reports them.
+const MEASURED_FINDING_IDS: [&str; 6] = [
+    "audit-log",
+    "clock",
+    "latency",
+    "replication",
+    "sync",
+    "vault",
+];
+
+/// The commands that create a backup.
+pub const BACKUP_INSTRUCTIONS: [&str; 2] = [
+    "recipient=$(mintmark backup keygen backup.key -o name)",
+    "mintmark backup create cluster.backup --recipient $recipient",
+];
+
+/// What a finding means for the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// As it should be.
+    #[value(skip)]
+    Ok,
+    /// Good to know.
+    Info,
+    /// It works, but is at risk.
+    Warning,
+    /// It does not work, or soon will not.
+    Critical,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// The check's stable ID.
+    pub id: &'static str,
+    /// The subject: the name of a server, `agent` or `cluster`.
+    pub about: String,
+    pub severity: Severity,
+    /// What was found.
+    pub what: String,
+    /// Why that matters.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub why: &'static str,
+    /// The command or instruction that fixes it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub fix: String,
+}
+
+impl Finding {
+    /// Creates a passing finding.
+    pub fn ok(id: &'static str, what: impl Into<String>) -> Self {
+        Self::new(id, Severity::Ok, what)
+    }
+
+    pub fn new(id: &'static str, severity: Severity, what: impl Into<String>) -> Self {
+        Self {
+            id,
+            about: CLUSTER_SUBJECT.to_owned(),
+            severity,
+            what: what.into(),
+            why: "",
+            fix: String::new(),
+        }
+    }
+
+    pub fn with_reason(self, why: &'static str) -> Self {
+        Self { why, ..self }
+    }
+
+    pub fn fix(self, fix: impl Into<String>) -> Self {
+        let fix = fix.into();
+        Self { fix, ..self }
+    }
+
+    pub fn about(self, about: &str) -> Self {
+        let about = about.to_owned();
+        Self { about, ..self }
+    }
+
+    /// Attributes the finding to this server, unless it applies to the whole cluster.
+    pub fn about_unless_cluster_wide(self, name: &str) -> Self {
+        match self.about == CLUSTER_SUBJECT && !CLUSTER_FINDING_IDS.contains(&self.id) {
+            true => self.about(name),
+            false => self,
+        }
+    }
+
+    /// Adapts the fix for an operator on another machine, where the command would have no effect.
+    pub(crate) fn for_another_machine(self) -> Self {
+        let is_command = ["mintmark ", "timedatectl "]
+            .iter()
+            .any(|program| self.fix.starts_with(program));
+        if !is_command || self.fix.starts_with("mintmark help ") || self.fix.contains(" # ") {
+            return self;
+        }
+        let server = match self.about.as_str() {
+            CLUSTER_SUBJECT => "a server",
+            name => name,
+        };
+        let fix = format!("{} # on {server}", self.fix);
+        Self { fix, ..self }
+    }
+
+    /// Formats the finding for the terminal.
+    pub fn text(&self) -> String {
+        let (severity, id) = (self.severity.name(), self.id);
+        let mut text = format!("  {severity:<8}  {id:<13}  {}: {}", self.about, self.what);
+        for (title, words) in [("why", self.why), ("fix", &self.fix)] {
+            if !words.is_empty() {
+                text.push_str(&format!("\n{:27}{title}: {words}", ""));
+            }
+        }
+        text
+    }
+}
+
+/// The advice for a key-encryption key that is missing on another machine.
+pub(crate) const KEK_LOCATION_HINT: &str =
+    "run `mintmark doctor` on that machine: it says where the key belongs";
+
+/// The subject of a finding that is the same on every server.
+pub(crate) const CLUSTER_SUBJECT: &str = "cluster";
+
+/// Prints the findings, most severe first, and fails if any reaches `fail_on`.
+pub fn report_findings(
+    findings: Vec<Finding>,
+    fail_on: Severity,
+    context: &Context,
+) -> Result<(), Failure> {
+    let findings = worst_first(findings);
+    print_findings(&findings, context)?;
+    let reached = findings.iter().filter(|one| one.severity >= fail_on);
+    match reached.count() {
+        0 => Ok(()),
+        count => {
+            let word = fail_on.name();
+            let what = format!("{count} of {} findings reach `{word}`", findings.len());
+            Err(Failure::new("MM-3520", Exit::Unhealthy, what))
+        }
+    }
+}
+
+/// A finding that several servers report is printed once.
+fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
+    let mut sorted = findings;
+    sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    let mut told: Vec<Finding> = Vec::new();
+    for finding in sorted {
+        let is_of_one =
+            finding.about == CLUSTER_SUBJECT || MEASURED_FINDING_IDS.contains(&finding.id);
+        let is_same = |known: &Finding| {
+            let is_about_it = (known.id, &known.about) == (finding.id, &finding.about);
+            is_about_it && (is_of_one || known.what == finding.what)
+        };
+        if !told.iter().any(is_same) {
+            told.push(finding);
+        }
+    }
+    told
+}
+
+fn print_findings(findings: &[Finding], context: &Context) -> Result<(), Failure> {
+    match context.output.format() {
+        OutputFormat::Table | OutputFormat::Wide => {
+            let lines: Vec<String> = findings.iter().map(Finding::text).collect();
+            context.output.print_lines(&lines.join("\n"))
+        }
+        _ => {
+            let describe = |finding: &Finding| {
+                record! {
+                    _: finding => flatten;
+                    _: finding.id => column("ID");
+                }
+            };
+            context
+                .output
+                .print_records(findings.iter().map(describe), "findings")
+        }
+    }
+}
