@@ -7,7 +7,13 @@
 //! never acknowledges a bundle that does not exist yet.
 //! Not here: evidence (verified before the command was made), issuance.
 
+pub(crate) mod affected_agents;
 mod commands;
+pub(crate) mod evictions;
+pub(crate) mod join_tokens;
+pub(crate) mod node_names;
+pub(crate) mod pending_agents;
+pub(crate) mod unknown_agents;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,21 +30,21 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::AttestedNode;
 
-use super::State;
-use super::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use super::event::Event;
-use super::format::{
+use crate::State;
+use crate::agents::join_tokens::join_token_hash;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use crate::core::event::Event;
+use crate::core::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3,
 };
-use super::join_tokens::join_token_hash;
-use super::multimap::SortedMultimap;
-use super::refusals::{CommandRefusal, Decision};
+use crate::core::multimap::SortedMultimap;
+use crate::core::refusals::{CommandRefusal, Decision};
 
 /// What the path of every agent that joined by token contains, before the token.
-pub(super) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
+pub(crate) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
 
 /// Method name of attestation by join token.
-pub(super) const JOIN_TOKEN_METHOD: &str = "join_token";
+pub(crate) const JOIN_TOKEN_METHOD: &str = "join_token";
 
 /// An agent that was silent for longer has to attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -60,14 +66,14 @@ const PIN_MAX: usize = 32;
 
 /// One attested node.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct AttestedAgent {
-    pub(super) record: AttestedNode,
+pub(crate) struct AttestedAgent {
+    pub(crate) record: AttestedNode,
     /// The record's selectors, parsed.
-    pub(super) selectors: Selectors,
+    pub(crate) selectors: Selectors,
 }
 
 /// An attestation that may be recorded.
-pub(super) struct CheckedAttestation {
+pub(crate) struct CheckedAttestation {
     agent: SpiffeId,
     key: [u8; 32],
     selectors: Selectors,
@@ -75,7 +81,7 @@ pub(super) struct CheckedAttestation {
 
 /// All attested nodes.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct AttestedAgents {
+pub(crate) struct AttestedAgents {
     by_id: BTreeMap<SpiffeId, AttestedAgent>,
     by_selector: SortedMultimap<Selector, SpiffeId>,
     /// Agents that joined by a token, by its hash: for longer than the token is kept.
@@ -83,25 +89,25 @@ pub(super) struct AttestedAgents {
 }
 
 impl AttestedAgents {
-    pub(super) fn get(&self, id: &SpiffeId) -> Option<&AttestedAgent> {
+    pub(crate) fn get(&self, id: &SpiffeId) -> Option<&AttestedAgent> {
         self.by_id.get(id)
     }
 
     /// An agent in good standing: attested and not banned.
-    pub(super) fn get_active(&self, id: &SpiffeId) -> Option<&AttestedAgent> {
+    pub(crate) fn get_active(&self, id: &SpiffeId) -> Option<&AttestedAgent> {
         self.get(id).filter(|node| !node.record.banned)
     }
 
-    pub(super) fn get_mut(&mut self, id: &SpiffeId) -> Option<&mut AttestedNode> {
+    pub(crate) fn get_mut(&mut self, id: &SpiffeId) -> Option<&mut AttestedNode> {
         self.by_id.get_mut(id).map(|node| &mut node.record)
     }
 
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&SpiffeId, &AttestedAgent)> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&SpiffeId, &AttestedAgent)> {
         self.by_id.iter()
     }
 
     /// Nodes with ids above `after`, in order of their ids.
-    pub(super) fn iter_after(
+    pub(crate) fn iter_after(
         &self,
         after: Option<&SpiffeId>,
     ) -> impl Iterator<Item = &AttestedNode> {
@@ -113,12 +119,12 @@ impl AttestedAgents {
     }
 
     /// The agent that joined by the token with this hash.
-    pub(super) fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
+    pub(crate) fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
         self.by_token.get(token)
     }
 
     /// Nodes that have all of these selectors (at least one).
-    pub(super) fn with_selectors<'a>(
+    pub(crate) fn with_selectors<'a>(
         &'a self,
         selectors: &'a Selectors,
     ) -> impl Iterator<Item = &'a SpiffeId> {
@@ -136,7 +142,7 @@ impl AttestedAgents {
             })
     }
 
-    pub(super) fn put(&mut self, id: SpiffeId, node: AttestedAgent) {
+    pub(crate) fn put(&mut self, id: SpiffeId, node: AttestedAgent) {
         self.remove(&id);
         for selector in &node.selectors {
             self.by_selector.insert(selector, &id);
@@ -147,7 +153,7 @@ impl AttestedAgents {
         self.by_id.insert(id, node);
     }
 
-    pub(super) fn remove(&mut self, id: &SpiffeId) -> Option<AttestedAgent> {
+    pub(crate) fn remove(&mut self, id: &SpiffeId) -> Option<AttestedAgent> {
         let node = self.by_id.remove(id)?;
         if let Some(token) = join_token_hash(id) {
             self.by_token.remove(&token);
@@ -161,7 +167,7 @@ impl AttestedAgents {
 
 impl State {
     /// Every rule about an attestation; changes nothing.
-    pub(super) fn check_attestation(
+    pub(crate) fn check_attestation(
         &self,
         body: &AttestNode,
         now: Timestamp,
@@ -210,7 +216,7 @@ impl State {
         })
     }
 
-    pub(super) fn attest_node(
+    pub(crate) fn attest_node(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &AttestNode,
@@ -276,7 +282,7 @@ impl State {
     }
 
     /// Every rule about a resume, with the agent and the key that it proved; changes nothing.
-    pub(super) fn check_resume(
+    pub(crate) fn check_resume(
         &self,
         body: &RecordResume,
         now: Timestamp,
@@ -297,7 +303,7 @@ impl State {
         Ok((agent, proven))
     }
 
-    pub(super) fn record_resume(
+    pub(crate) fn record_resume(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordResume,
@@ -332,7 +338,7 @@ impl State {
         Ok(result)
     }
 
-    pub(super) fn ban_agent(
+    pub(crate) fn ban_agent(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &BanAgent,
@@ -373,7 +379,7 @@ impl State {
         })
     }
 
-    pub(super) fn evict_agent(
+    pub(crate) fn evict_agent(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &EvictAgent,
@@ -400,7 +406,7 @@ impl State {
         })
     }
 
-    pub(super) fn acknowledge_bundle(
+    pub(crate) fn acknowledge_bundle(
         &mut self,
         body: &AcknowledgeBundle,
     ) -> Decision<CommandResult> {
@@ -478,7 +484,7 @@ impl State {
     }
 
     /// The record of an agent that is attested and not banned.
-    pub(super) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
+    pub(crate) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
         let Some(node) = self.nodes.get(agent) else {
             return Err(CommandRefusal::agent_not_attested(agent));
         };
@@ -489,7 +495,7 @@ impl State {
     }
 
     /// Parses the ID of an agent of this trust domain.
-    pub(super) fn parse_agent_id(&self, text: &str) -> Decision<SpiffeId> {
+    pub(crate) fn parse_agent_id(&self, text: &str) -> Decision<SpiffeId> {
         let id =
             SpiffeId::parse(text).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
         if !id.is_agent() || !id.is_member_of(self.require_trust_domain()?) {
@@ -503,7 +509,7 @@ impl State {
 
 /// The agent was seen with its pending SVID: that and its key are the current ones, and those before
 /// are worth nothing any more.
-pub(super) fn promote_pending_svid(record: &mut AttestedNode) {
+pub(crate) fn promote_pending_svid(record: &mut AttestedNode) {
     record.current_serial = std::mem::take(&mut record.pending_serial);
     record.key_spki_sha256 = std::mem::take(&mut record.pending_key_spki_sha256);
 }
@@ -524,7 +530,7 @@ fn resume_method() -> Attestation {
 }
 
 /// The leaf of an attestation, accepted unless made otherwise.
-pub(super) fn attestation_leaf(context: &ApplyContext<'_>, body: &AttestNode) -> Leaf {
+pub(crate) fn attestation_leaf(context: &ApplyContext<'_>, body: &AttestNode) -> Leaf {
     Leaf {
         action: "agent.attest".to_owned(),
         subject: body.agent_id.clone(),

@@ -7,6 +7,12 @@
 //! SHA-256.
 //! Not here: which command appends which leaf, and where leaves are stored.
 
+pub mod changes;
+pub(crate) mod checkpoint;
+pub(crate) mod denials;
+pub mod erased;
+pub(crate) mod witnesses;
+
 use std::collections::VecDeque;
 
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -18,13 +24,13 @@ use mintmark_tlog::{Frontier, Hash, leaf_hash};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use super::State;
-use super::agents::JOIN_TOKEN_PATH_PREFIX;
-use super::apply_context::ApplyContext;
-use super::changes::{attach_pending_change, pack_change};
-use super::format::FORMAT_GUARDS;
-use super::join_tokens::AGENT_ID_SELECTOR;
-use super::refusals::{CommandRefusal, refusal_code};
+use crate::State;
+use crate::agents::JOIN_TOKEN_PATH_PREFIX;
+use crate::agents::join_tokens::AGENT_ID_SELECTOR;
+use crate::audit::changes::{attach_pending_change, pack_change};
+use crate::core::apply_context::ApplyContext;
+use crate::core::format::FORMAT_GUARDS;
+use crate::core::refusals::{CommandRefusal, refusal_code};
 
 /// Version of the leaf format.
 const LEAF_VERSION: u32 = 1;
@@ -46,7 +52,7 @@ const LIST_ITEMS_MIN: usize = 4;
 const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
 
 /// Replaces an unused join token in a change.
-pub(super) const WITHHELD_TOKEN: &str = "(withheld)";
+pub(crate) const WITHHELD_TOKEN: &str = "(withheld)";
 
 /// `decision` of a leaf about something that was done.
 pub const DECISION_ACCEPTED: &str = "accepted";
@@ -55,16 +61,16 @@ pub const DECISION_DENIED: &str = "denied";
 
 /// The part of the Merkle log that is replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct AuditTree {
-    pub(super) frontier: Frontier,
+pub(crate) struct AuditTree {
+    pub(crate) frontier: Frontier,
     /// Size and root after recent commands, oldest first.
-    pub(super) recent_roots: VecDeque<(u64, Hash)>,
-    pub(super) last_checkpoint: Option<Checkpoint>,
+    pub(crate) recent_roots: VecDeque<(u64, Hash)>,
+    pub(crate) last_checkpoint: Option<Checkpoint>,
 }
 
 impl AuditTree {
     /// Remembers the root that a command left behind.
-    pub(super) fn remember_root(&mut self) {
+    pub(crate) fn remember_root(&mut self) {
         let size = self.frontier.size();
         if self
             .recent_roots
@@ -80,7 +86,7 @@ impl AuditTree {
     }
 
     /// The root of the first `size` leaves, if it is remembered.
-    pub(super) fn root_at_size(&self, size: u64) -> Option<Hash> {
+    pub(crate) fn root_at_size(&self, size: u64) -> Option<Hash> {
         let found = self
             .recent_roots
             .binary_search_by_key(&size, |(size, _)| *size)
@@ -91,7 +97,7 @@ impl AuditTree {
 
 impl State {
     /// Appends a leaf: fills in what every leaf has, bounds it, pushes its hash.
-    pub(super) fn append_leaf(&mut self, context: &mut ApplyContext<'_>, mut leaf: Leaf) -> u64 {
+    pub(crate) fn append_leaf(&mut self, context: &mut ApplyContext<'_>, mut leaf: Leaf) -> u64 {
         let index = self.audit.frontier.size();
         leaf.version = LEAF_VERSION;
         leaf.index = index;
@@ -143,7 +149,7 @@ impl State {
 
     /// Removes unused join tokens from a change. The rest of each value stays, so that nobody can hide a value from the
     /// policy by making it resemble an agent's path.
-    pub(super) fn withhold_tokens(&self, change: &mut Change) {
+    pub(crate) fn withhold_tokens(&self, change: &mut Change) {
         let values = change.fields.iter_mut().flat_map(|field| {
             let changed = field.before.iter_mut().chain(&mut field.after);
             changed.chain(&mut field.unchanged)
@@ -164,7 +170,7 @@ impl State {
 
     /// Appends the leaf of a refusal, unless it is one that leaves none.
     /// Returns its index, or 0.
-    pub(super) fn append_denial(
+    pub(crate) fn append_denial(
         &mut self,
         context: &mut ApplyContext<'_>,
         leaf: Leaf,
@@ -195,14 +201,14 @@ impl State {
 }
 
 /// The leaf as a denial with this reason.
-pub(super) fn into_denial_leaf(mut leaf: Leaf, kind: Refusal) -> Leaf {
+pub(crate) fn into_denial_leaf(mut leaf: Leaf, kind: Refusal) -> Leaf {
     leaf.decision = DECISION_DENIED.to_owned();
     leaf.reason = refusal_code(kind).to_owned();
     leaf
 }
 
 /// How a leaf names who asked.
-pub(super) fn actor_text(actor: &Actor) -> String {
+pub(crate) fn actor_text(actor: &Actor) -> String {
     match actor.kind() {
         ActorKind::Local => "local".to_owned(),
         ActorKind::Server => format!("server/{}", actor.node_id),
@@ -213,7 +219,7 @@ pub(super) fn actor_text(actor: &Actor) -> String {
 }
 
 /// What stands in a leaf for a text that may not or cannot stand there itself.
-pub(super) fn commitment(text: &str) -> String {
+pub(crate) fn commitment(text: &str) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())))
 }
 
@@ -331,6 +337,6 @@ fn clip(text: &mut String, length_max: usize) {
 }
 
 /// SHA-256 of a message's encoding.
-pub(super) fn message_sha256(message: &impl prost::Message) -> Vec<u8> {
+pub(crate) fn message_sha256(message: &impl prost::Message) -> Vec<u8> {
     Sha256::digest(message.encode_to_vec()).to_vec()
 }

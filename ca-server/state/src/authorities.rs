@@ -6,7 +6,17 @@
 //! leaves the bundle only after it has been replaced. `acknowledgements` defines who must acknowledge a bundle before
 //! activation.
 
+pub(crate) mod acknowledgements;
+pub(crate) mod authority_lifetime;
+pub(crate) mod bundle_pollers;
+pub(crate) mod bundles;
 mod commands;
+pub(crate) mod foreign_authorities;
+pub(crate) mod jwt_keys;
+pub(crate) mod lost_authorities;
+pub(crate) mod replacement;
+pub(crate) mod replacement_progress;
+pub mod rotation;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,13 +31,13 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
 use sha2::{Digest as _, Sha256};
 
-use super::State;
-use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX};
-use super::authority_lifetime::new_authority_lifetime;
-use super::bundles::check_bundle_authority;
-use super::event::{Event, StatePosition};
-use super::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
-use super::refusals::{CommandRefusal, Decision};
+use crate::State;
+use crate::authorities::authority_lifetime::new_authority_lifetime;
+use crate::authorities::bundles::check_bundle_authority;
+use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX};
+use crate::core::event::{Event, StatePosition};
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
+use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum length of an ID. A hex SHA-256 has 64 digits, and ours are shorter.
 const AUTHORITY_ID_MAX: usize = 128;
@@ -43,59 +53,59 @@ const PROOF_MAX: usize = 16 * 1024;
 
 /// All authorities that have not been pruned yet.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct Authorities {
+pub(crate) struct Authorities {
     by_id: BTreeMap<String, Authority>,
     /// Foreign authorities, which never sign here.
-    pub(super) foreign_by_id: BTreeMap<String, Authority>,
+    pub(crate) foreign_by_id: BTreeMap<String, Authority>,
 }
 
 impl Authorities {
-    pub(super) fn get(&self, id: &str) -> Option<&Authority> {
+    pub(crate) fn get(&self, id: &str) -> Option<&Authority> {
         self.by_id.get(id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Authority> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Authority> {
         self.by_id.values()
     }
 
     /// Returns `now`, or a later time if needed to come after every authority's preparation. Command time may not have
     /// advanced.
-    pub(super) fn time_after_last_prepared_ms(&self, now: Timestamp) -> i64 {
+    pub(crate) fn time_after_last_prepared_ms(&self, now: Timestamp) -> i64 {
         let prepared = self.iter().map(|one| one.prepared_at_ms);
         let newest = prepared.max().unwrap_or_default();
         now.unix_millis().max(newest.saturating_add(1))
     }
 
-    pub(super) fn put(&mut self, authority: Authority) {
+    pub(crate) fn put(&mut self, authority: Authority) {
         self.by_id.insert(authority.id.clone(), authority);
     }
 
-    pub(super) fn of_kind(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
+    pub(crate) fn of_kind(&self, kind: AuthorityKind) -> impl Iterator<Item = &Authority> {
         self.iter()
             .filter(move |authority| authority.kind() == kind)
     }
 
     /// Returns the authority in the active state, even if it is tainted or expired.
-    pub(super) fn active(&self, kind: AuthorityKind) -> Option<&Authority> {
+    pub(crate) fn active(&self, kind: AuthorityKind) -> Option<&Authority> {
         self.of_kind(kind)
             .find(|authority| authority.state() == AuthorityState::Active)
     }
 
-    pub(super) fn may_sign(&self, authority: &Authority, now: Timestamp) -> bool {
+    pub(crate) fn may_sign(&self, authority: &Authority, now: Timestamp) -> bool {
         authority.state() == AuthorityState::Active
             && !authority.tainted
             && authority.not_after_ms > now.unix_millis()
     }
 
     /// Records the latest expiry of any SVID that the authority has signed.
-    pub(super) fn record_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
+    pub(crate) fn record_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             authority.last_svid_not_after_ms = authority.last_svid_not_after_ms.max(not_after_ms);
         }
     }
 
     /// Records the latest expiry of any SVID that Kubernetes writes into a pod's files.
-    pub(super) fn record_pod_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
+    pub(crate) fn record_pod_svid_expiry(&mut self, id: &str, not_after_ms: i64) {
         if let Some(authority) = self.by_id.get_mut(id) {
             let last = &mut authority.last_pod_svid_not_after_ms;
             *last = (*last).max(not_after_ms);
@@ -103,7 +113,7 @@ impl Authorities {
     }
 
     /// Records the sequence number of the first bundle that contained each authority.
-    pub(super) fn record_bundle_sequence(&mut self, sequence: u64) {
+    pub(crate) fn record_bundle_sequence(&mut self, sequence: u64) {
         for authority in self.by_id.values_mut() {
             if is_in_bundle(authority) && authority.published_sequence == 0 {
                 authority.published_sequence = sequence;
@@ -112,24 +122,24 @@ impl Authorities {
     }
 
     /// Removes authorities that have left the bundle and expired.
-    pub(super) fn prune(&mut self, now: Timestamp) {
+    pub(crate) fn prune(&mut self, now: Timestamp) {
         self.by_id.retain(|_, authority| {
             is_pending_or_in_bundle(authority) || authority.not_after_ms >= now.unix_millis()
         });
     }
 }
 
-pub(super) fn is_in_bundle(authority: &Authority) -> bool {
+pub(crate) fn is_in_bundle(authority: &Authority) -> bool {
     use AuthorityState::{Active, Old, Published};
     matches!(authority.state(), Published | Active | Old)
 }
 
-pub(super) fn is_pending_or_in_bundle(authority: &Authority) -> bool {
+pub(crate) fn is_pending_or_in_bundle(authority: &Authority) -> bool {
     authority.state() == AuthorityState::Prepared || is_in_bundle(authority)
 }
 
 impl State {
-    pub(super) fn prepare_authority(
+    pub(crate) fn prepare_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PrepareAuthority,
@@ -219,7 +229,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn prove_authority(
+    pub(crate) fn prove_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ProveAuthority,
@@ -258,7 +268,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn publish_authority(
+    pub(crate) fn publish_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PublishAuthority,
@@ -280,7 +290,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn retire_authority(
+    pub(crate) fn retire_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RetireAuthority,
@@ -303,7 +313,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn taint_authority(
+    pub(crate) fn taint_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &TaintAuthority,
@@ -341,7 +351,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn revoke_authority(
+    pub(crate) fn revoke_authority(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RevokeAuthority,
@@ -374,7 +384,7 @@ impl State {
     }
 
     /// Completes a state transition: updates the bundle, appends the audit leaf and emits the event.
-    pub(super) fn record_authority_transition(
+    pub(crate) fn record_authority_transition(
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &str,
@@ -389,7 +399,7 @@ impl State {
         context.emit(Event::AuthorityChanged { id: id.to_owned() });
     }
 
-    pub(super) fn authority_leaf(
+    pub(crate) fn authority_leaf(
         &self,
         context: &ApplyContext<'_>,
         id: &str,
@@ -418,13 +428,13 @@ impl State {
         }
     }
 
-    pub(super) fn require_authority(&self, id: &str) -> Decision<Authority> {
+    pub(crate) fn require_authority(&self, id: &str) -> Decision<Authority> {
         let found = self.authorities.get(id).cloned();
         found.ok_or_else(CommandRefusal::no_authority)
     }
 }
 
-pub(super) fn check_new_authority(authority: &Authority) -> Decision<()> {
+pub(crate) fn check_new_authority(authority: &Authority) -> Decision<()> {
     if authority.id.is_empty() || authority.id.len() > AUTHORITY_ID_MAX {
         return Err(CommandRefusal::invalid(
             "the authority's id is empty or too long",
@@ -490,7 +500,7 @@ fn wrong_state(authority: &Authority, wish: &str) -> CommandRefusal {
 }
 
 /// Returns the name of an authority's state, as used in audit leaves and messages.
-pub(super) fn authority_state_name(authority: &Authority) -> &'static str {
+pub(crate) fn authority_state_name(authority: &Authority) -> &'static str {
     match authority.state() {
         AuthorityState::Unspecified => "none",
         AuthorityState::Prepared => "prepared",
@@ -514,6 +524,6 @@ pub fn authority_kind_name(kind: AuthorityKind) -> &'static str {
 }
 
 /// Converts to `i128`, so that sums with unvalidated timestamps cannot overflow.
-pub(super) fn millis(duration: Duration) -> i128 {
+pub(crate) fn millis(duration: Duration) -> i128 {
     i128::try_from(duration.as_millis()).unwrap_or(i128::MAX / 4)
 }

@@ -8,7 +8,12 @@
 //! took its id.
 //! Not here: which agent may serve an entry (`authorization`).
 
+pub(crate) mod authorization;
+pub(crate) mod change_log;
 mod commands;
+pub(crate) mod entry_delta;
+pub(crate) mod entry_graph;
+pub(crate) mod explain;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,20 +30,20 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::Entry;
 
-use super::State;
-use super::apply_context::ApplyContext;
-use super::audit::message_sha256;
-use super::changes::objects::entry_diff;
-use super::event::Event;
-use super::format::FORMAT_RELEASE_0_3;
-use super::multimap::SortedMultimap;
-use super::refusals::{CommandRefusal, Decision};
+use crate::State;
+use crate::audit::changes::objects::entry_diff;
+use crate::audit::message_sha256;
+use crate::core::apply_context::ApplyContext;
+use crate::core::event::Event;
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::multimap::SortedMultimap;
+use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Entries that one command may carry. A longer request becomes several commands.
 pub const ENTRY_BATCH_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct RegistrationEntries {
+pub(crate) struct RegistrationEntries {
     /// Behind pointers, since a tree keeps about half of its places free, and readers may keep an entry while the
     /// state goes on.
     by_id: BTreeMap<EntryId, Arc<RegistrationEntry>>,
@@ -59,7 +64,7 @@ pub(super) struct RegistrationEntries {
     marked_by_spiffe_id: SortedMultimap<SpiffeId, EntryId>,
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Highest revision that a deleted entry had.
-    pub(super) deleted_revision_max: u64,
+    pub(crate) deleted_revision_max: u64,
 }
 
 /// Entries whose SPIFFE ID is the parent of other entries, by their own parent.
@@ -101,24 +106,24 @@ impl Ord for EntryOrderedById {
 }
 
 impl RegistrationEntries {
-    pub(super) fn get(&self, id: &EntryId) -> Option<&RegistrationEntry> {
+    pub(crate) fn get(&self, id: &EntryId) -> Option<&RegistrationEntry> {
         self.by_id.get(id).map(Arc::as_ref)
     }
 
-    pub(super) fn get_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
+    pub(crate) fn get_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         self.by_id.get(id).map(Arc::clone)
     }
 
-    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &RegistrationEntry> {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &RegistrationEntry> {
         self.by_id.values().map(Arc::as_ref)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
 
     /// Entries with ids above `after`, in order of their ids.
-    pub(super) fn iter_after(
+    pub(crate) fn iter_after(
         &self,
         after: Option<&EntryId>,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -129,23 +134,23 @@ impl RegistrationEntries {
             .map(|(_, entry)| entry.as_ref())
     }
 
-    pub(super) fn with_parent<'a>(
+    pub(crate) fn with_parent<'a>(
         &'a self,
         parent: &SpiffeId,
     ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
         self.by_parent.get(parent).filter_map(|id| self.get(id))
     }
 
-    pub(super) fn child_ids(&self, parent: &SpiffeId) -> impl Iterator<Item = &EntryId> {
+    pub(crate) fn child_ids(&self, parent: &SpiffeId) -> impl Iterator<Item = &EntryId> {
         self.by_parent.get(parent)
     }
 
-    pub(super) fn child_count(&self, parent: &SpiffeId) -> usize {
+    pub(crate) fn child_count(&self, parent: &SpiffeId) -> usize {
         self.by_parent.count(parent)
     }
 
     /// The children of `parent` that have children themselves, or once had.
-    pub(super) fn links_under(
+    pub(crate) fn links_under(
         &self,
         parent: &SpiffeId,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -153,7 +158,7 @@ impl RegistrationEntries {
     }
 
     /// The children of `parent` that expire later than `after`, and not later than `until`.
-    pub(super) fn expiring_under<'a>(
+    pub(crate) fn expiring_under<'a>(
         &'a self,
         parent: &'a SpiffeId,
         after: Timestamp,
@@ -168,7 +173,7 @@ impl RegistrationEntries {
     }
 
     /// The entries that expire later than `after`, the nearest first.
-    pub(super) fn expiring_after(
+    pub(crate) fn expiring_after(
         &self,
         after: Timestamp,
     ) -> impl Iterator<Item = (Timestamp, &RegistrationEntry)> {
@@ -177,7 +182,7 @@ impl RegistrationEntries {
     }
 
     /// The trust domains that unexpired children of `parent` federate with.
-    pub(super) fn federated_domains_under(
+    pub(crate) fn federated_domains_under(
         &self,
         parent: &SpiffeId,
         now: Timestamp,
@@ -192,11 +197,11 @@ impl RegistrationEntries {
         })
     }
 
-    pub(super) fn count_with_spiffe_id(&self, id: &SpiffeId) -> usize {
+    pub(crate) fn count_with_spiffe_id(&self, id: &SpiffeId) -> usize {
         self.by_spiffe_id.count(id)
     }
 
-    pub(super) fn with_spiffe_id<'a>(
+    pub(crate) fn with_spiffe_id<'a>(
         &'a self,
         id: &SpiffeId,
     ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
@@ -204,7 +209,7 @@ impl RegistrationEntries {
     }
 
     /// Entries after this one, in the order of their SPIFFE IDs and then of their own ids.
-    pub(super) fn iter_by_spiffe_id(
+    pub(crate) fn iter_by_spiffe_id(
         &self,
         after: Option<&(SpiffeId, EntryId)>,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -215,7 +220,7 @@ impl RegistrationEntries {
         })
     }
 
-    pub(super) fn with_selector<'a>(
+    pub(crate) fn with_selector<'a>(
         &'a self,
         selector: &Selector,
     ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
@@ -223,7 +228,7 @@ impl RegistrationEntries {
     }
 
     /// Node aliases whose first selector is this one.
-    pub(super) fn aliases_by_first_selector(
+    pub(crate) fn aliases_by_first_selector(
         &self,
         selector: &Selector,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -231,13 +236,13 @@ impl RegistrationEntries {
     }
 
     /// Node aliases whose first selector has this kind.
-    pub(super) fn aliases_of_kind(&self, kind: &str) -> impl Iterator<Item = &RegistrationEntry> {
+    pub(crate) fn aliases_of_kind(&self, kind: &str) -> impl Iterator<Item = &RegistrationEntry> {
         let keys = self.aliases.keys().filter(move |key| key.kind() == kind);
         keys.flat_map(|key| self.aliases_by_first_selector(key))
     }
 
     /// The distinct SPIFFE IDs of entries whose path starts with `prefix`, which ends with a slash.
-    pub(super) fn ids_under<'a>(
+    pub(crate) fn ids_under<'a>(
         &'a self,
         domain: &TrustDomain,
         prefix: &'a str,
@@ -250,7 +255,7 @@ impl RegistrationEntries {
             .cloned()
     }
 
-    pub(super) fn marked_with_spiffe_id<'a>(
+    pub(crate) fn marked_with_spiffe_id<'a>(
         &'a self,
         id: &SpiffeId,
     ) -> impl Iterator<Item = &'a RegistrationEntry> + use<'a> {
@@ -259,14 +264,14 @@ impl RegistrationEntries {
     }
 
     /// Entries marked `admin` or `downstream`.
-    pub(super) fn admin_or_downstream(&self) -> impl Iterator<Item = &RegistrationEntry> {
+    pub(crate) fn admin_or_downstream(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.admin_or_downstream
             .iter()
             .filter_map(|id| self.get(id))
     }
 
     /// Entries whose workloads get the bundle of another trust domain.
-    pub(super) fn federating_with(
+    pub(crate) fn federating_with(
         &self,
         domain: &TrustDomain,
     ) -> impl Iterator<Item = &RegistrationEntry> {
@@ -275,7 +280,7 @@ impl RegistrationEntries {
     }
 
     /// The entry with the same parent, SPIFFE ID and selectors.
-    pub(super) fn find_duplicate(&self, entry: &RegistrationEntry) -> Option<&RegistrationEntry> {
+    pub(crate) fn find_duplicate(&self, entry: &RegistrationEntry) -> Option<&RegistrationEntry> {
         let same = |other: &&RegistrationEntry| {
             other.parent_id == entry.parent_id
                 && other.spiffe_id == entry.spiffe_id
@@ -291,7 +296,7 @@ impl RegistrationEntries {
     }
 
     /// Ids of at most `limit` entries that expired before `now`.
-    pub(super) fn expired(&self, now: Timestamp, limit: usize) -> Vec<EntryId> {
+    pub(crate) fn expired(&self, now: Timestamp, limit: usize) -> Vec<EntryId> {
         let before = self
             .by_expiry
             .iter_from(None)
@@ -300,14 +305,14 @@ impl RegistrationEntries {
     }
 
     /// Entries that have an end, the nearest first.
-    pub(super) fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
+    pub(crate) fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.by_expiry
             .iter_from(None)
             .filter_map(|(_, id)| self.get(id))
     }
 
     /// Stores an entry in place of the one with its id, which is returned.
-    pub(super) fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
+    pub(crate) fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
         if self.child_count(&entry.parent_id) == 0 {
             for EntryOrderedById(link) in self.by_spiffe_id.get(&entry.parent_id) {
                 self.links.0.insert(&link.parent_id, &link.id);
@@ -353,7 +358,7 @@ impl RegistrationEntries {
     }
 
     /// Removes an entry for good.
-    pub(super) fn remove(&mut self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
+    pub(crate) fn remove(&mut self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         let old = self.unlink(id)?;
         self.deleted_revision_max = self.deleted_revision_max.max(old.revision);
         Some(old)
@@ -392,7 +397,7 @@ impl RegistrationEntries {
 }
 
 /// The selector under which a node alias is indexed; `None` for other entries.
-pub(super) fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
+pub(crate) fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
     if entry.parent_id.is_server() {
         entry.selectors.first()
     } else {
@@ -401,7 +406,7 @@ pub(super) fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
 }
 
 impl State {
-    pub(super) fn create_entries(
+    pub(crate) fn create_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateEntries,
@@ -419,7 +424,7 @@ impl State {
     }
 
     /// Creates one entry and leaves its leaf.
-    pub(super) fn create_entry(
+    pub(crate) fn create_entry(
         &mut self,
         context: &mut ApplyContext<'_>,
         wire: &Entry,
@@ -480,7 +485,7 @@ impl State {
         Ok(entry)
     }
 
-    pub(super) fn store_entry(
+    pub(crate) fn store_entry(
         &mut self,
         context: &mut ApplyContext<'_>,
         action: &str,
@@ -510,7 +515,7 @@ impl State {
         }
     }
 
-    pub(super) fn update_entries(
+    pub(crate) fn update_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &UpdateEntries,
@@ -592,7 +597,7 @@ impl State {
         Ok(entry)
     }
 
-    pub(super) fn delete_entries(
+    pub(crate) fn delete_entries(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DeleteEntries,
@@ -637,7 +642,7 @@ impl State {
     }
 
     /// Deletes one entry and leaves its leaf, with a reason if nobody asked.
-    pub(super) fn delete_entry(
+    pub(crate) fn delete_entry(
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &str,
@@ -686,7 +691,7 @@ impl State {
 }
 
 /// Returns true if an update changes which processes match the entry, or the identity that they get.
-pub(super) fn is_moved(old: &RegistrationEntry, new: &RegistrationEntry) -> bool {
+pub(crate) fn is_moved(old: &RegistrationEntry, new: &RegistrationEntry) -> bool {
     new.parent_id != old.parent_id
         || new.spiffe_id != old.spiffe_id
         || new.selectors != old.selectors

@@ -6,6 +6,7 @@
 //! `ca-server` fetches bundles, and `fanout` distributes them to agents.
 
 mod commands;
+pub(crate) mod partner_authorities;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,12 +26,12 @@ use mintmark_proto::mintmark::state::v1::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::State;
-use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::event::{Event, StatePosition};
-use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
-use super::partner_authorities::authority_hashes;
-use super::refusals::{CommandRefusal, Decision};
+use crate::State;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::event::{Event, StatePosition};
+use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision};
+use crate::federation::partner_authorities::authority_hashes;
 
 /// Maximum number of federated trust domains.
 pub const FEDERATED_DOMAINS_MAX: usize = 500;
@@ -165,19 +166,19 @@ impl FederatedTrustDomain {
 }
 
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct FederatedDomains {
+pub(crate) struct FederatedDomains {
     by_name: BTreeMap<TrustDomain, FederatedTrustDomain>,
     /// When an operator ended each former federation.
     ended: BTreeMap<TrustDomain, Timestamp>,
-    pub(super) pollers: BundlePollers,
+    pub(crate) pollers: BundlePollers,
 }
 
 impl FederatedDomains {
-    pub(super) fn records(&self) -> impl Iterator<Item = &FederatedDomain> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &FederatedDomain> {
         self.by_name.values().map(FederatedTrustDomain::record)
     }
 
-    pub(super) fn ended_federations(&self) -> Vec<EndedFederation> {
+    pub(crate) fn ended_federations(&self) -> Vec<EndedFederation> {
         let ended = self.ended.iter().map(|(domain, at)| EndedFederation {
             trust_domain: domain.to_string(),
             at_ms: at.unix_millis(),
@@ -186,12 +187,12 @@ impl FederatedDomains {
     }
 
     /// Returns `None` while nothing is recorded, which keeps the snapshots of older formats unchanged.
-    pub(super) fn pollers_record(&self) -> Option<BundlePollers> {
+    pub(crate) fn pollers_record(&self) -> Option<BundlePollers> {
         (self.pollers != BundlePollers::default()).then(|| self.pollers.clone())
     }
 
     /// Restores the federations from a snapshot, or returns `None` if they are invalid.
-    pub(super) fn decode(snapshot: &Snapshot) -> Option<Self> {
+    pub(crate) fn decode(snapshot: &Snapshot) -> Option<Self> {
         let domains = snapshot.federated_domains.iter().cloned();
         let domains = domains.map(|record| {
             let domain = FederatedTrustDomain::from_record(record)?;
@@ -290,7 +291,7 @@ fn parse_bundle(domain: &TrustDomain, document: &[u8]) -> Decision<Option<Federa
 }
 
 impl State {
-    pub(super) fn put_federation(
+    pub(crate) fn put_federation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &PutFederation,
@@ -380,7 +381,7 @@ impl State {
         }
     }
 
-    pub(super) fn remove_federation(
+    pub(crate) fn remove_federation(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RemoveFederation,
@@ -409,7 +410,7 @@ impl State {
     }
 
     /// Appends a leaf only if the bundle has changed.
-    pub(super) fn record_bundle_fetch(
+    pub(crate) fn record_bundle_fetch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordBundleFetch,

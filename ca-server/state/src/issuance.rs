@@ -9,6 +9,7 @@
 //! Not here: building and signing what was accepted.
 
 mod commands;
+pub(crate) mod pods;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +26,12 @@ use mintmark_proto::mintmark::raft::v1::{CommandResult, Intent, IssueBatch, Item
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 
 pub use self::commands::intent_format;
-use super::State;
-use super::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
-use super::authorities::millis;
-use super::delegations::DELEGATED_TOKEN_TTL_MAX;
-use super::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
-use super::refusals::{CommandRefusal, Decision};
+use crate::State;
+use crate::authorities::millis;
+use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, parse_sha256};
+use crate::core::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision};
+use crate::exchange::delegations::DELEGATED_TOKEN_TTL_MAX;
 
 /// Intents of one command. Batches close at 256; an agent's request may bring 500.
 pub const INTENT_BATCH_MAX: usize = 1_024;
@@ -40,31 +41,31 @@ pub const SERIAL_LENGTH: usize = 16;
 
 /// Serial numbers of SVIDs that have not expired.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct UnexpiredSerials {
+pub(crate) struct UnexpiredSerials {
     by_serial: BTreeMap<[u8; SERIAL_LENGTH], i64>,
     by_expiry: BTreeSet<(i64, [u8; SERIAL_LENGTH])>,
 }
 
 impl UnexpiredSerials {
-    pub(super) fn contains(&self, serial: &[u8; SERIAL_LENGTH]) -> bool {
+    pub(crate) fn contains(&self, serial: &[u8; SERIAL_LENGTH]) -> bool {
         self.by_serial.contains_key(serial)
     }
 
-    pub(super) fn insert(&mut self, serial: [u8; SERIAL_LENGTH], not_after_ms: i64) {
+    pub(crate) fn insert(&mut self, serial: [u8; SERIAL_LENGTH], not_after_ms: i64) {
         self.by_serial.insert(serial, not_after_ms);
         self.by_expiry.insert((not_after_ms, serial));
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8; SERIAL_LENGTH], i64)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8; SERIAL_LENGTH], i64)> {
         self.by_serial.iter().map(|(serial, at)| (serial, *at))
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_serial.len()
     }
 
     /// Drops serials of SVIDs that ended before `now`.
-    pub(super) fn prune(&mut self, now: Timestamp) {
+    pub(crate) fn prune(&mut self, now: Timestamp) {
         while let Some((at, serial)) = self.by_expiry.first().copied() {
             if at >= now.unix_millis() {
                 break;
@@ -94,7 +95,7 @@ struct CheckedSubject {
 }
 
 impl State {
-    pub(super) fn issue_batch(
+    pub(crate) fn issue_batch(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &IssueBatch,
@@ -392,7 +393,7 @@ impl State {
             return;
         };
         if promote {
-            super::agents::promote_pending_svid(record);
+            crate::agents::promote_pending_svid(record);
         }
         if first {
             record.current_serial.clone_from(&intent.serial);

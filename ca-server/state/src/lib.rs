@@ -1,81 +1,27 @@
-//! The replicated trust-domain state: what every server knows, and the only
-//! place where it changes.
+//! The replicated state of a trust domain, and the only code that changes it.
 //!
-//! Responsible for: [`State`], applying commands to it, and reading it.
-//! Always holds: applying is deterministic (no clock, no randomness, no I/O, no
-//! private key), so equal commands give equal states on every server; command
-//! time never falls; every audited decision leaves its leaf in the tree whose
-//! size and root are part of the state.
-//! Not here: ordering and storing commands, and acting on events (`ca-server`).
+//! - [`State::apply`] is deterministic: it uses no clock, randomness, I/O or private key, so equal commands give equal
+//!   states on every server.
+//! - Command time never decreases.
+//! - Every audited decision appends a leaf to the tree whose size and root are part of the state.
+//!
+//! `core` holds what all commands share, and every other module is one feature. `mintmark-consensus` orders and stores
+//! the commands.
 
-mod acknowledgements;
-mod affected_agents;
-mod after_restore;
 mod agents;
-mod api_keys;
-mod apply_context;
-mod approvals;
 mod audit;
 mod authorities;
-mod authority_lifetime;
-mod authorization;
-mod bundle_pollers;
-mod bundles;
-mod change_log;
-pub mod changes;
-mod checkpoint;
-mod command;
-mod data_key;
-mod delegations;
-mod denials;
-mod detection;
+mod cluster;
+mod compliance;
+mod core;
 mod entries;
-mod entry_delta;
-mod entry_graph;
-mod epoch;
-pub mod erased;
-mod event;
-mod evictions;
-mod explain;
+mod exchange;
 mod federation;
-mod foreign_authorities;
-mod format;
-mod format_upgrade;
-mod grants;
-mod idempotency;
-mod incidents;
+mod governance;
 mod issuance;
-mod join_tokens;
-mod jwt_keys;
-mod lost_authorities;
-mod multimap;
-mod node_names;
-mod operators;
-mod partner_authorities;
-mod pending_agents;
-mod pods;
-mod precheck;
-mod privilege;
-mod privileged_ids;
-mod pruning;
-mod refusals;
-mod replacement;
-mod replacement_progress;
-mod reports;
-mod rights;
-pub mod rotation;
 mod secrets;
-mod servers;
-mod sessions;
-mod settings;
-mod snapshot;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod token_exchanges;
-mod trust_domain_key_change;
-mod unknown_agents;
-mod vault;
-mod witnesses;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -94,83 +40,89 @@ use mintmark_tlog::Hash;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-pub use acknowledgements::missing_acknowledgements;
-pub use affected_agents::{AffectedAgents, Urgency};
-pub use after_restore::{AfterRestore, Withdrawal};
+pub use agents::affected_agents::{AffectedAgents, Urgency};
+pub use agents::evictions::EVICTIONS_MAX;
+pub use agents::join_tokens::{
+    AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
+};
+pub use agents::node_names::{NAMESAKES_MAX, NodeNameConflict};
+pub use agents::pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
+pub use agents::unknown_agents::UnknownAgentAction;
 pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
-pub use api_keys::{API_KEYS_MAX, api_key_selector, api_key_sign_in_selectors};
-pub use apply_context::ISSUANCE_CLOCK_SKEW_MAX;
-pub use approvals::{
+pub use audit::witnesses::{
+    DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, MissingQuorumEffect, witness_mode_name,
+};
+pub use audit::{
+    DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX, changes, erased,
+};
+pub use authorities::acknowledgements::missing_acknowledgements;
+pub use authorities::authority_lifetime::{
+    JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime,
+};
+pub use authorities::bundle_pollers::BUNDLE_POLLERS_MAX;
+pub use authorities::foreign_authorities::{FOREIGN_AUTHORITIES_MAX, other_trust_domain_of};
+pub use authorities::jwt_keys::JWT_KEY_LEAD_TIME;
+pub use authorities::replacement_progress::{AuthorityKindProgress, ReplacementPhase};
+pub use authorities::{authority_kind_name, rotation};
+pub use cluster::data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
+pub use cluster::epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
+pub use cluster::servers::{SERVERS_MAX, is_valid_name_or_address};
+pub use cluster::settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
+pub use compliance::detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
+pub use compliance::incidents::{
+    INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty,
+};
+pub use compliance::reports::report_leaf_subject;
+pub use core::after_restore::{AfterRestore, Withdrawal};
+pub use core::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
+pub use core::command::{
+    COMMAND_VERSION, Needs, accepts_admin_svid, after_restore, command_name, every_command,
+    is_known_command, min_format, required_permission,
+};
+pub use core::event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
+pub use core::format::{
+    FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
+    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_NON_VOTERS,
+    FORMAT_RELEASE_0_3, FORMAT_WITNESSES,
+};
+pub use core::refusals::{newer_format_needed_message, refusal_code};
+pub use core::snapshot::SnapshotError;
+pub use entries::ENTRY_BATCH_MAX;
+pub use entries::authorization::ENTRY_DEPTH_MAX;
+pub use entries::entry_delta::{AuthorizedEntry, EntryCursor, EntryDelta};
+pub use entries::explain::NearMatch;
+pub use exchange::delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
+pub use exchange::token_exchanges::{
+    EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
+};
+pub use federation::partner_authorities::with_authorities_among;
+pub use federation::{
+    FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
+};
+pub use governance::api_keys::{API_KEYS_MAX, api_key_selector, api_key_sign_in_selectors};
+pub use governance::approvals::{
     ACTION_BYTES_MAX, APPROVAL_DELAY_RANGE, APPROVALS_MAX, AUTHENTICATORS_MAX,
     AUTHENTICATORS_PER_OPERATOR_MAX, EMERGENCY_CONFIRMATION_TIMEOUT, OPEN_REQUESTS_MAX,
     OPEN_REQUESTS_PER_REQUESTER_MAX, POLICY_BYTES_MAX, REQUEST_TTL, decode_action, describe_action,
     describe_request, describe_rule, encode_action,
 };
-pub use audit::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX, RECENT_ROOTS_MAX};
-pub use authorities::authority_kind_name;
-pub use authority_lifetime::{JWT_KEY_LIFETIME_RANGE, authority_validity, new_authority_lifetime};
-pub use authorization::ENTRY_DEPTH_MAX;
-pub use bundle_pollers::BUNDLE_POLLERS_MAX;
-pub use command::{
-    COMMAND_VERSION, Needs, accepts_admin_svid, after_restore, command_name, every_command,
-    is_known_command, min_format, required_permission,
-};
-pub use data_key::{DataKeyStep, RESEALED_RECORDS_MAX};
-pub use delegations::{DELEGATED_TOKEN_TTL_MAX, DELEGATIONS_PER_PERSON_MAX};
-pub use detection::{FINDINGS_MAX, LOCKOUT_DURATION, LOCKOUTS_MAX};
-pub use entries::ENTRY_BATCH_MAX;
-pub use entry_delta::{AuthorizedEntry, EntryCursor, EntryDelta};
-pub use epoch::{BACKUP_RECIPIENTS_MAX, EPOCH_DENIED_AGENTS_MAX};
-pub use event::{EVENTS_MAX, Event, EventsDropped, StatePosition};
-pub use evictions::EVICTIONS_MAX;
-pub use explain::NearMatch;
-pub use federation::{
-    FEDERATED_BUNDLE_BYTES_MAX, FEDERATED_DOMAINS_MAX, FederatedTrustDomain, limit_skipped_keys,
-};
-pub use foreign_authorities::{FOREIGN_AUTHORITIES_MAX, other_trust_domain_of};
-pub use format::{
-    FORMAT_AUDIT_ERASURE, FORMAT_AUTHORITY_REPLACEMENT, FORMAT_COMPACT_AUDIT_LOG, FORMAT_EPOCHS,
-    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_NON_VOTERS,
-    FORMAT_RELEASE_0_3, FORMAT_WITNESSES,
-};
-pub use grants::GRANTS_MAX;
-pub use incidents::{INCIDENT_NOTES_MAX, INCIDENT_TEXT_MAX, INCIDENTS_MAX, NotificationDuty};
-pub use issuance::{INTENT_BATCH_MAX, intent_format};
-pub use join_tokens::{
-    AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
-};
-pub use jwt_keys::JWT_KEY_LEAD_TIME;
-pub use node_names::{NAMESAKES_MAX, NodeNameConflict};
-pub use operators::OPERATORS_MAX;
-pub use partner_authorities::with_authorities_among;
-pub use pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
-pub use pods::ScheduledPod;
-pub use privilege::{
+pub use governance::grants::GRANTS_MAX;
+pub use governance::operators::OPERATORS_MAX;
+pub use governance::privilege::{
     AccessPath, DEFAULT_SVID_PREFIX, Holder, Origin, Privilege, Step, Target, Via,
 };
-pub use privileged_ids::PrivilegedIds;
-pub use refusals::{newer_format_needed_message, refusal_code};
-pub use replacement_progress::{AuthorityKindProgress, ReplacementPhase};
-pub use reports::report_leaf_subject;
-pub use rights::TRIAL_ENTRY_TTL_MAX;
+pub use governance::privileged_ids::PrivilegedIds;
+pub use governance::rights::TRIAL_ENTRY_TTL_MAX;
+pub use governance::sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
+pub use issuance::pods::ScheduledPod;
+pub use issuance::{INTENT_BATCH_MAX, intent_format};
 pub use secrets::{SECRETS_MAX, SECRETS_PER_TENANT_MAX};
-pub use servers::{SERVERS_MAX, is_valid_name_or_address};
-pub use sessions::{OPERATOR_SVID_TTL, operator_name_vault_record};
-pub use settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
-pub use snapshot::SnapshotError;
-pub use token_exchanges::{
-    EXCHANGED_SVID_TTL_MAX, SPENT_TOKENS_MAX, TOKEN_ISSUERS_MAX, TOKEN_LIFETIME_MAX,
-};
-pub use unknown_agents::UnknownAgentAction;
-pub use witnesses::{
-    DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, MissingQuorumEffect, witness_mode_name,
-};
 
-use apply_context::ApplyContext;
-use change_log::ChangeLog;
-use command::described;
-use event::History;
-use refusals::{CommandRefusal, Decision, expand_refusal_reasons};
+use core::apply_context::ApplyContext;
+use core::command::described;
+use core::event::History;
+use core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
+use entries::change_log::ChangeLog;
 
 /// What applying one command did.
 #[derive(Debug, Clone, PartialEq)]
@@ -190,34 +142,34 @@ pub struct ApplyOutcome {
 #[derive(Debug, Clone, Default)]
 pub struct State {
     /// `None` before the cluster was initialised.
-    cluster: Option<settings::ClusterRecord>,
+    cluster: Option<cluster::settings::ClusterRecord>,
     now: Timestamp,
     applied_index: u64,
     entries: entries::RegistrationEntries,
     nodes: agents::AttestedAgents,
-    tokens: join_tokens::JoinTokens,
+    tokens: agents::join_tokens::JoinTokens,
     serials: issuance::UnexpiredSerials,
     authorities: authorities::Authorities,
-    servers: servers::Servers,
-    vault: vault::SealedVault,
+    servers: cluster::servers::Servers,
+    vault: cluster::vault::SealedVault,
     replacement: Option<Replacement>,
     audit: audit::AuditTree,
-    idempotency: idempotency::RememberedResults,
-    epochs: epoch::EpochHistory,
+    idempotency: core::idempotency::RememberedResults,
+    epochs: cluster::epoch::EpochHistory,
     /// `None` before the format that has them.
-    evictions: Option<evictions::Evictions>,
-    keys: trust_domain_key_change::TrustDomainKeyStatus,
-    operators: operators::Operators,
-    grants: grants::Grants,
-    witnesses: witnesses::WitnessStatus,
-    api_keys: api_keys::ApiKeys,
-    approvals: approvals::Approvals,
-    incidents: incidents::IncidentList,
-    detection: detection::DetectionProgress,
-    token_exchanges: token_exchanges::TokenExchanges,
-    delegations: delegations::Delegations,
+    evictions: Option<agents::evictions::Evictions>,
+    keys: cluster::trust_domain_key_change::TrustDomainKeyStatus,
+    operators: governance::operators::Operators,
+    grants: governance::grants::Grants,
+    witnesses: audit::witnesses::WitnessStatus,
+    api_keys: governance::api_keys::ApiKeys,
+    approvals: governance::approvals::Approvals,
+    incidents: compliance::incidents::IncidentList,
+    detection: compliance::detection::DetectionProgress,
+    token_exchanges: exchange::token_exchanges::TokenExchanges,
+    delegations: exchange::delegations::Delegations,
     secrets: secrets::WorkloadSecrets,
-    svid_prefixes: privilege::SvidPrefixes,
+    svid_prefixes: governance::privilege::SvidPrefixes,
     federation: federation::FederatedDomains,
     /// Memory of this process, not part of the state: a server that starts from
     /// a snapshot has none, and its agents get everything again.
@@ -355,7 +307,7 @@ impl State {
                 .into_command_result();
         }
         if self.cluster.is_none() && !matches!(body, Body::InitializeCluster(_)) {
-            return refusals::not_initialized_refusal().into_command_result();
+            return core::refusals::not_initialized_refusal().into_command_result();
         }
         let remembered = match self.remembered(context, command, body) {
             Ok(IdempotencyLookup::Result(result)) => return *result,
@@ -389,7 +341,7 @@ impl State {
         if let Some((key, request)) = key
             && is_final(&result, self.format_version())
         {
-            let stored = refusals::to_stored_result(&result, self.format_version());
+            let stored = core::refusals::to_stored_result(&result, self.format_version());
             self.idempotency
                 .remember(key, request, &stored, context.now);
         }
@@ -407,7 +359,7 @@ impl State {
         if command.idempotency_key.is_empty() || matches!(body, Body::IssueBatch(_)) {
             return Ok(IdempotencyLookup::Key(None));
         }
-        let Ok(key) = idempotency::IdempotencyKey::try_from(&*command.idempotency_key) else {
+        let Ok(key) = core::idempotency::IdempotencyKey::try_from(&*command.idempotency_key) else {
             return Err(CommandRefusal::invalid(
                 "the idempotency key must have 16 bytes",
             ));
@@ -432,7 +384,7 @@ impl State {
 /// What the idempotency key of a command is good for.
 enum IdempotencyLookup {
     Result(Box<CommandResult>),
-    Key(Option<(idempotency::IdempotencyKey, [u8; 32])>),
+    Key(Option<(core::idempotency::IdempotencyKey, [u8; 32])>),
 }
 
 /// Whether a retry should get this result again. What was stale is rebuilt and sent again under the same key, and what

@@ -26,13 +26,13 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::secrets::v1::Secret;
 use mintmark_proto::mintmark::state::v1::VaultRecord;
 
-use super::State;
-use super::apply_context::{ApplyContext, leaf_with_subject};
-use super::changes::diff;
-use super::changes::objects::secret_fields;
-use super::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
-use super::multimap::SortedMultimap;
-use super::refusals::{CommandRefusal, Decision};
+use crate::State;
+use crate::audit::changes::diff;
+use crate::audit::changes::objects::secret_fields;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::multimap::SortedMultimap;
+use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of secrets per cluster. At the maximum value size they take 16 MiB.
 pub const SECRETS_MAX: usize = 1_000;
@@ -41,7 +41,7 @@ pub const SECRETS_PER_TENANT_MAX: usize = 250;
 
 /// The metadata of all secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct WorkloadSecrets {
+pub(crate) struct WorkloadSecrets {
     by_name: BTreeMap<SecretName, WorkloadSecret>,
     by_entry: SortedMultimap<EntryId, SecretName>,
 }
@@ -70,11 +70,11 @@ impl WorkloadSecrets {
         names.filter_map(|name| self.by_name.get(name))
     }
 
-    pub(super) fn encode(&self) -> Vec<Secret> {
+    pub(crate) fn encode(&self) -> Vec<Secret> {
         self.by_name.values().map(Into::into).collect()
     }
 
-    pub(super) fn decode(wire: &[Secret]) -> Option<Self> {
+    pub(crate) fn decode(wire: &[Secret]) -> Option<Self> {
         let mut secrets = Self::default();
         for secret in wire {
             secrets.put(WorkloadSecret::try_from(secret).ok()?);
@@ -83,17 +83,17 @@ impl WorkloadSecrets {
     }
 }
 
-pub(super) fn secret_leaf_subject(name: &str) -> String {
+pub(crate) fn secret_leaf_subject(name: &str) -> String {
     format!("secret/{name}")
 }
 
 /// Returns the audit subject for an entry's access to a secret.
-pub(super) fn secret_access_leaf_subject(name: &str, entry_id: &str) -> String {
+pub(crate) fn secret_access_leaf_subject(name: &str, entry_id: &str) -> String {
     format!("secret/{name}/{entry_id}")
 }
 
 /// Returns the audit action for granting or revoking an entry's access to a secret.
-pub(super) fn secret_access_action(allow: bool) -> &'static str {
+pub(crate) fn secret_access_action(allow: bool) -> &'static str {
     match allow {
         true => "secret.allow",
         false => "secret.withdraw",
@@ -101,7 +101,7 @@ pub(super) fn secret_access_action(allow: bool) -> &'static str {
 }
 
 impl State {
-    pub(super) fn create_secret(
+    pub(crate) fn create_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &CreateSecret,
@@ -156,7 +156,7 @@ impl State {
         }
     }
 
-    pub(super) fn update_secret(
+    pub(crate) fn update_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &UpdateSecret,
@@ -193,7 +193,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn delete_secret(
+    pub(crate) fn delete_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &DeleteSecret,
@@ -214,7 +214,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    pub(super) fn change_secret_access(
+    pub(crate) fn change_secret_access(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ChangeSecretAccess,
@@ -272,7 +272,7 @@ impl State {
     }
 
     /// Revokes a deleted entry's access to secrets, so that a later entry with the same ID does not inherit it.
-    pub(super) fn revoke_secret_access(&mut self, context: &mut ApplyContext<'_>, id: &EntryId) {
+    pub(crate) fn revoke_secret_access(&mut self, context: &mut ApplyContext<'_>, id: &EntryId) {
         let secrets: Vec<_> = self.secrets.of_entry(id).cloned().collect();
         for mut secret in secrets {
             secret.entry_ids.remove(id);
@@ -297,7 +297,7 @@ impl State {
         self.append_leaf(context, leaf);
     }
 
-    pub(super) fn release_secret(
+    pub(crate) fn release_secret(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &ReleaseSecret,
@@ -318,7 +318,7 @@ impl State {
 
     /// Validates the release of a value without changing the state. Returns the entry of the receiving workload, or
     /// `None` for a read on the admin socket.
-    pub(super) fn check_secret_release(
+    pub(crate) fn check_secret_release(
         &self,
         actor: &Actor,
         body: &ReleaseSecret,
@@ -394,7 +394,7 @@ impl State {
 
     /// Refuses changes to an entry with a secret outside the scope of these roles. Otherwise the actor could point the
     /// selectors at their own process.
-    pub(super) fn check_no_out_of_scope_secret(
+    pub(crate) fn check_no_out_of_scope_secret(
         &self,
         roles: &ScopedRoles,
         id: &EntryId,

@@ -9,11 +9,11 @@ use mintmark_proto::mintmark::raft::v1::{
 
 use super::attestation_leaf;
 use crate::State;
-use crate::after_restore::{AfterRestore, Withdrawal};
-use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
-use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_RELEASE_0_3};
-use crate::refusals::Decision;
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_RELEASE_0_3};
+use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for AttestNode {
     fn rules(&self) -> Rules<'_> {

@@ -10,13 +10,13 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 
 use crate::State;
-use crate::after_restore::{AfterRestore, Withdrawal};
-use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::approvals::text;
-use crate::changes::{Fields, created};
-use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
-use crate::refusals::{CommandRefusal, Decision};
+use crate::audit::changes::{Fields, created};
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
+use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::approvals::text;
 
 impl ReplicatedCommand for PrepareAuthority {
     fn rules(&self) -> Rules<'_> {

@@ -10,12 +10,12 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::Entry;
 
 use crate::State;
-use crate::after_restore::{AfterRestore, Withdrawal};
-use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::approvals::text;
-use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::FORMAT_FIRST;
-use crate::refusals::Decision;
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::FORMAT_FIRST;
+use crate::core::refusals::Decision;
+use crate::governance::approvals::text;
 
 impl ReplicatedCommand for CreateEntries {
     fn rules(&self) -> Rules<'_> {

@@ -9,13 +9,13 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::BundleEndpoint;
 
 use crate::State;
-use crate::after_restore::{AfterRestore, Withdrawal};
-use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::approvals::text;
-use crate::changes::{Fields, diff};
-use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
-use crate::refusals::Decision;
+use crate::audit::changes::{Fields, diff};
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::Decision;
+use crate::governance::approvals::text;
 
 impl ReplicatedCommand for PutFederation {
     fn rules(&self) -> Rules<'_> {

@@ -11,13 +11,13 @@ use mintmark_proto::mintmark::raft::v1::{
 
 use super::{secret_access_action, secret_access_leaf_subject, secret_leaf_subject};
 use crate::State;
-use crate::after_restore::{AfterRestore, Withdrawal};
-use crate::apply_context::{ApplyContext, leaf_with_subject};
-use crate::changes::objects::entry_fields;
-use crate::changes::{Fields, SECRETS, created};
-use crate::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
-use crate::format::FORMAT_RELEASE_0_3;
-use crate::refusals::Decision;
+use crate::audit::changes::objects::entry_fields;
+use crate::audit::changes::{Fields, SECRETS, created};
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::refusals::Decision;
 
 impl ReplicatedCommand for CreateSecret {
     fn rules(&self) -> Rules<'_> {

@@ -1,0 +1,400 @@
+//! Creates, consumes and expires join tokens. `revocation` revokes them.
+//!
+//! The state holds only a token's SHA-256, and a consumed token stays bound to one key. A token expires when its agent is
+//! banned or evicted. An unused one also stops working when its creator's role no longer covers its alias.
+
+mod commands;
+mod revocation;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use mintmark_governance::role::Permission;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::selector;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
+use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
+use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector};
+use sha2::{Digest as _, Sha256};
+
+use crate::State;
+use crate::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
+use crate::cluster::servers::role_reason;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::privilege::Assigner;
+
+/// Tokens that may exist at a time; each holds a few hundred bytes of every
+/// server's memory.
+pub const JOIN_TOKENS_MAX: usize = 100_000;
+
+/// Most unused tokens of an operator who is not an admin.
+pub const UNUSED_TOKENS_PER_OPERATOR_MAX: usize = 1_000;
+
+/// Kind of the selector that is an agent's own ID.
+pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
+
+/// All join tokens.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct JoinTokens {
+    by_hash: BTreeMap<[u8; 32], JoinToken>,
+    by_expiry: BTreeSet<(i64, [u8; 32])>,
+}
+
+impl JoinTokens {
+    pub(crate) fn get(&self, hash: &[u8; 32]) -> Option<&JoinToken> {
+        self.by_hash.get(hash)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_hash.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &JoinToken> {
+        self.by_hash.values()
+    }
+
+    /// Iterates over the tokens whose hashes are greater than `after`, ordered by hash.
+    fn iter_after(&self, after: Option<&[u8; 32]>) -> impl Iterator<Item = &JoinToken> + use<'_> {
+        let from = after.map_or(Bound::Unbounded, |hash| Bound::Excluded(*hash));
+        let tokens = self.by_hash.range((from, Bound::Unbounded));
+        tokens.map(|(_, token)| token)
+    }
+
+    /// Tokens that nobody has used, the nearest end first.
+    pub(crate) fn unused_by_expiry(&self) -> impl Iterator<Item = &JoinToken> {
+        let tokens = self.by_expiry.iter();
+        let tokens = tokens.filter_map(|(_, hash)| self.by_hash.get(hash));
+        tokens.filter(|token| token.consumed_by_spki_sha256.is_empty())
+    }
+
+    pub(crate) fn put(&mut self, hash: [u8; 32], token: JoinToken) {
+        self.remove(&hash);
+        self.by_expiry.insert((token.expires_at_ms, hash));
+        self.by_hash.insert(hash, token);
+    }
+
+    fn remove(&mut self, hash: &[u8; 32]) -> Option<JoinToken> {
+        let token = self.by_hash.remove(hash)?;
+        self.by_expiry.remove(&(token.expires_at_ms, *hash));
+        Some(token)
+    }
+
+    /// Binds a token to its key.
+    pub(crate) fn consume(&mut self, hash: &[u8; 32], spki_sha256: &[u8; 32], by: &str) {
+        if let Some(token) = self.by_hash.get_mut(hash) {
+            token.consumed_by_spki_sha256 = spki_sha256.to_vec();
+            token.agent_id = by.to_owned();
+        }
+    }
+
+    /// Ends the token that this agent joined with, if it is still there.
+    pub(crate) fn expire_for_agent(&mut self, agent: &SpiffeId, now: Timestamp) {
+        if let Some(hash) = join_token_hash(agent) {
+            self.end_one(&hash, now);
+        }
+    }
+
+    /// Ends the tokens that this party joined with, as [`JoinTokens::consume`] names it.
+    pub(crate) fn expire_consumed_by(&mut self, consumer_id: &str, now: Timestamp) {
+        let is_its = |token: &JoinToken| token.agent_id == consumer_id;
+        let hashes = self.by_hash.iter().filter(|(_, token)| is_its(token));
+        for hash in hashes.map(|(hash, _)| *hash).collect::<Vec<_>>() {
+            self.end_one(&hash, now);
+        }
+    }
+
+    fn end_one(&mut self, hash: &[u8; 32], now: Timestamp) {
+        if let Some(mut token) = self.remove(hash) {
+            token.expires_at_ms = token.expires_at_ms.min(now.unix_millis());
+            self.put(*hash, token);
+        }
+    }
+
+    /// Drops the unused tokens that these operators made.
+    fn drop_unused_of(&mut self, makers: &BTreeSet<String>) {
+        let is_theirs = |token: &JoinToken| {
+            token.consumed_by_spki_sha256.is_empty() && makers.contains(&token.created_by)
+        };
+        let theirs = self.by_hash.iter().filter(|(_, token)| is_theirs(token));
+        for hash in theirs.map(|(hash, _)| *hash).collect::<Vec<_>>() {
+            self.remove(&hash);
+        }
+    }
+
+    /// Drops what expired at `now` or before.
+    pub(crate) fn prune(&mut self, now: Timestamp) {
+        while let Some((at, hash)) = self.by_expiry.first().copied() {
+            if at > now.unix_millis() {
+                break;
+            }
+            self.remove(&hash);
+        }
+    }
+}
+
+/// SHA-256 of the token in the path of an agent that joined by one.
+pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
+    let token = agent.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
+    Some(Sha256::digest(token.as_bytes()).into())
+}
+
+impl State {
+    pub(crate) fn create_join_token(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &CreateJoinToken,
+    ) -> Decision<CommandResult> {
+        let mut token = body.token.clone().unwrap_or_default();
+        let hash = parse_sha256("token_sha256", &token.token_sha256)?;
+        if !token.agent_id.is_empty() || !token.consumed_by_spki_sha256.is_empty() {
+            return Err(CommandRefusal::invalid(
+                "a new token cannot be consumed already",
+            ));
+        }
+        if context.actor.kind() == ActorKind::Operator {
+            let creator = Assigner {
+                spiffe_id: &context.actor.spiffe_id,
+                roles: &context.roles,
+            };
+            self.check_node_alias(creator, &token.alias_spiffe_id)?;
+            token.created_by.clone_from(&context.actor.spiffe_id);
+            if !context
+                .roles
+                .scopes_for(Permission::GrantPrivileges)
+                .is_everywhere()
+            {
+                self.check_modest(&hash, &token.created_by)?;
+            }
+        } else {
+            token.created_by.clear();
+        }
+        if token.expires_at_ms <= context.now.unix_millis() {
+            return Err(CommandRefusal::invalid("the token has expired already"));
+        }
+        if self.tokens.get(&hash).is_some() {
+            return Err(CommandRefusal::token_exists());
+        }
+        if self.tokens.len() >= JOIN_TOKENS_MAX {
+            return Err(CommandRefusal::tokens_full(JOIN_TOKENS_MAX));
+        }
+        self.check_alias(context, &token.alias_spiffe_id)?;
+        // An alias entry that comes with the token is made now; else it is made
+        // when the token is consumed, and no path with the token is kept before.
+        let mut items = Vec::new();
+        if let Some(entry) = &body.alias_entry {
+            let item = self.create_entry(context, entry);
+            if item.refusal() != Refusal::Unspecified {
+                return Err(CommandRefusal::from_item_result(item));
+            }
+            items.push(item);
+            token.alias_spiffe_id.clear();
+        }
+        token.created_at_ms = context.now.unix_millis();
+        // Older releases drop the field, and every replica has to store the same token.
+        token.non_voter &= self.format_version() >= FORMAT_NON_VOTERS;
+        let leaf = Leaf {
+            reason: role_reason(token.non_voter),
+            ..leaf_with_subject(context, "token.create", join_token_leaf_subject(&hash))
+        };
+        self.tokens.put(hash, token);
+        self.append_leaf(context, leaf);
+        Ok(CommandResult {
+            items,
+            ..CommandResult::default()
+        })
+    }
+
+    /// Whether somebody may have this token whose roles are not for everything: it leads to nobody that there is or was,
+    /// and leaves room for others.
+    fn check_modest(&self, hash: &[u8; 32], created_by: &str) -> Decision<()> {
+        if self.has_agent_for_token(hash) {
+            return Err(CommandRefusal::awaited_token());
+        }
+        let is_own = |token: &&JoinToken| {
+            token.created_by == created_by && token.consumed_by_spki_sha256.is_empty()
+        };
+        if self.tokens.iter().filter(is_own).count() >= UNUSED_TOKENS_PER_OPERATOR_MAX {
+            return Err(CommandRefusal::own_tokens_full(
+                UNUSED_TOKENS_PER_OPERATOR_MAX,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Drops unused tokens of operators who may not register anything any more.
+    pub(crate) fn prune_tokens_of_former_operators(&mut self, now: Timestamp) {
+        let unused = self.tokens.iter().filter(|token| {
+            !token.created_by.is_empty() && token.consumed_by_spki_sha256.is_empty()
+        });
+        let makers: BTreeSet<&str> = unused.map(|token| &*token.created_by).collect();
+        let is_out = |maker: &&str| {
+            let behind = self.roles_of_token_creator(maker, now);
+            behind.scopes_for(Permission::Register).is_nowhere()
+        };
+        let out = makers.into_iter().filter(is_out).map(str::to_owned);
+        let out: BTreeSet<String> = out.collect();
+        self.tokens.drop_unused_of(&out);
+    }
+
+    /// An alias is a workload's ID, or the servers' for a token that admits one. Whoever joins by such a token gets every
+    /// key, so it is made at the private socket only.
+    fn check_alias(&self, context: &ApplyContext<'_>, alias: &str) -> Decision<()> {
+        if alias.is_empty() {
+            return Ok(());
+        }
+        let id =
+            SpiffeId::parse(alias).map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let of_workload =
+            id.has_path() && !id.is_reserved() && !self.is_reserved_for_operators(&id);
+        let is_local = context.actor.kind() == ActorKind::Local
+            || context.approval.is_some()
+            || self.format_version() < FORMAT_RELEASE_0_3;
+        let of_server = id.is_server() && is_local;
+        if !id.is_member_of(self.require_trust_domain()?) || !(of_workload || of_server) {
+            return Err(CommandRefusal::invalid(format!(
+                "{id} cannot be the alias of a node"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether this attestation may use the token that it names, if its method
+    /// is the one that needs a token.
+    pub(crate) fn check_token_use(
+        &self,
+        agent: &SpiffeId,
+        body: &AttestNode,
+        spki_sha256: &[u8; 32],
+        now: Timestamp,
+    ) -> Decision<()> {
+        if body.attestation_type != JOIN_TOKEN_METHOD {
+            return match body.join_token_sha256.is_empty() {
+                true => Ok(()),
+                false => Err(CommandRefusal::invalid(
+                    "only the join_token method takes a token",
+                )),
+            };
+        }
+        let hash = parse_sha256("join_token_sha256", &body.join_token_sha256)?;
+        if join_token_hash(agent) != Some(hash) {
+            return Err(CommandRefusal::invalid(
+                "the agent's path does not end in the token",
+            ));
+        }
+        let token = self.require_usable_token(&hash, spki_sha256, now)?;
+        if self.is_server_token(token) {
+            return Err(CommandRefusal::token_for_server());
+        }
+        Ok(())
+    }
+
+    /// A token that exists, has not expired, and was consumed by nobody or by
+    /// this very key.
+    pub(crate) fn require_usable_token(
+        &self,
+        hash: &[u8; 32],
+        spki_sha256: &[u8; 32],
+        now: Timestamp,
+    ) -> Decision<&JoinToken> {
+        let alive = |token: &&JoinToken| token.expires_at_ms > now.unix_millis();
+        let Some(token) = self.tokens.get(hash).filter(alive) else {
+            return Err(CommandRefusal::token_unknown());
+        };
+        let consumed_by = &token.consumed_by_spki_sha256;
+        if !consumed_by.is_empty() && consumed_by != spki_sha256 {
+            return Err(CommandRefusal::token_used());
+        }
+        if consumed_by.is_empty() && !token.created_by.is_empty() {
+            let behind = self.roles_of_token_creator(&token.created_by, now);
+            let creator = Assigner {
+                spiffe_id: &token.created_by,
+                roles: &behind,
+            };
+            self.check_node_alias(creator, &token.alias_spiffe_id)
+                .map_err(|_| CommandRefusal::token_unknown())?;
+        }
+        Ok(token)
+    }
+
+    /// Iterates over the join tokens whose hashes are greater than `after`, ordered by hash. Expired tokens remain until
+    /// they are pruned.
+    pub fn join_tokens_after(
+        &self,
+        after: Option<&[u8; 32]>,
+    ) -> impl Iterator<Item = &JoinToken> + use<'_> {
+        self.tokens.iter_after(after)
+    }
+
+    /// Returns true if the token admits a server. Its alias is then the servers' ID, and no agent can use it.
+    #[must_use]
+    pub fn is_server_token(&self, token: &JoinToken) -> bool {
+        SpiffeId::parse(&token.alias_spiffe_id).is_ok_and(|id| id.is_server())
+    }
+
+    /// Binds the token to the key and returns the alias entry to be made, which
+    /// has to be asked for by the first use only.
+    pub(crate) fn consume_token(
+        &mut self,
+        agent: &SpiffeId,
+        body: &AttestNode,
+        spki_sha256: &[u8; 32],
+    ) -> Option<Entry> {
+        let hash = <[u8; 32]>::try_from(&*body.join_token_sha256).ok()?;
+        let token = self.tokens.get(&hash)?;
+        let first_use = token.consumed_by_spki_sha256.is_empty();
+        let alias = token.alias_spiffe_id.clone();
+        self.tokens.consume(&hash, spki_sha256, agent.as_str());
+        (first_use && !alias.is_empty()).then(|| alias_entry(agent, &alias, &hash))
+    }
+
+    /// Deletes the entries that alias only this agent, as SPIRE does when a join token agent is evicted.
+    pub(crate) fn delete_token_aliases(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        agent: &SpiffeId,
+        reason: &str,
+    ) {
+        if join_token_hash(agent).is_none() {
+            return;
+        }
+        let Ok(own) = selector::Selector::new(AGENT_ID_SELECTOR, agent.as_str()) else {
+            return;
+        };
+        let is_alias = |entry: &&RegistrationEntry| {
+            entry.selectors.len() == 1 && (entry.parent_id == *agent || entry.parent_id.is_server())
+        };
+        let aliases = self.entries.with_selector(&own).filter(is_alias);
+        let ids: Vec<EntryId> = aliases.map(|entry| entry.id.clone()).collect();
+        for id in ids {
+            self.delete_entry(context, id.as_str(), reason);
+        }
+    }
+}
+
+/// The entry that gives a join-token agent another name. Its id follows from
+/// the token's hash, so that every replica makes the same one.
+fn alias_entry(agent: &SpiffeId, alias: &str, hash: &[u8; 32]) -> Entry {
+    let mut id = format!("join-token-{}", hex::encode(hash));
+    id.truncate("join-token-".len() + 32);
+    Entry {
+        id,
+        spiffe_id: alias.to_owned(),
+        parent_id: agent.as_str().to_owned(),
+        selectors: vec![Selector {
+            kind: AGENT_ID_SELECTOR.to_owned(),
+            value: agent.as_str().to_owned(),
+        }],
+        ..Entry::default()
+    }
+}
+
+/// How a leaf names a token.
+#[must_use]
+pub fn join_token_leaf_subject(hash: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(hash))
+}

@@ -1,0 +1,317 @@
+//! The fields of entries, grants and the other objects that commands change.
+//!
+//! Messages are destructured without `..`, so a new field does not compile until it is shown or explicitly ignored.
+
+use mintmark_governance::operator::PERSON_SELECTOR_PREFIX;
+use mintmark_governance::workload_secret::WorkloadSecret;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_proto::mintmark::approval::v1::ApprovalRule;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
+use mintmark_proto::mintmark::raft::v1::Actor;
+use mintmark_proto::mintmark::state::v1::{
+    Authority, Entry, Grant, Role, Selector, WitnessSettings,
+};
+
+use super::relations::Budget;
+use super::{Fields, diff, values_after, values_before};
+use crate::audit::WITHHELD_TOKEN;
+use crate::audit::witnesses::witness_mode_name;
+use crate::governance::approvals::is_remote;
+use crate::governance::grants::grant_leaf_subject;
+use crate::governance::operators::operator_leaf_subject;
+use crate::{State, authority_kind_name};
+
+pub(crate) fn selector_text(selector: &Selector) -> String {
+    format!("{}:{}", selector.kind, selector.value)
+}
+
+/// Joins selectors on one line. Those with spaces or quotes are quoted, so that one cannot pass for several.
+pub(crate) fn selector_list(selectors: impl Iterator<Item = String>, separator: &str) -> String {
+    let quoted = selectors.map(|text| match text.contains([' ', '"']) {
+        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
+        false => text,
+    });
+    quoted.collect::<Vec<_>>().join(separator)
+}
+
+pub(crate) fn entry_fields(entry: &Entry) -> Fields {
+    let Entry {
+        // The ID is the subject of the change, and `apply()` assigns the other two.
+        id: _,
+        revision: _,
+        created_at_seconds: _,
+        spiffe_id,
+        parent_id,
+        selectors,
+        x509_svid_ttl_seconds,
+        jwt_svid_ttl_seconds,
+        federates_with,
+        admin,
+        downstream,
+        expires_at_seconds,
+        dns_names,
+        store_svid,
+        hint,
+        disable_x509_svid_prefetch,
+        jwt_svid_include_jti,
+    } = entry;
+    Fields::default()
+        .text("spiffe_id", spiffe_id)
+        .text("parent_id", parent_id)
+        .list("selectors", selectors.iter().map(selector_text))
+        .flag("admin", *admin)
+        .flag("downstream", *downstream)
+        .list("dns_names", dns_names)
+        .list("federates_with", federates_with)
+        .time("expires_at", expires_at_seconds.saturating_mul(1_000))
+        .number("x509_svid_ttl_seconds", *x509_svid_ttl_seconds)
+        .number("jwt_svid_ttl_seconds", *jwt_svid_ttl_seconds)
+        .text("hint", hint)
+        .flag("store_svid", *store_svid)
+        .flag("disable_x509_svid_prefetch", *disable_x509_svid_prefetch)
+        .flag("jwt_svid_include_jti", *jwt_svid_include_jti)
+}
+
+/// Rebuilds an entry from one side of a change: [`values_before`] or [`values_after`]. Returns `None` if that side has
+/// no entry. The revision and the creation time are 0.
+#[must_use]
+pub fn entry_from_fields(
+    change: &Change,
+    side: for<'a> fn(&'a Change, &str) -> &'a [String],
+) -> Option<Entry> {
+    let list = |name| side(change, name).to_vec();
+    let text = |name| side(change, name).first().cloned();
+    let flag = |name| text(name).is_some();
+    let number = |name| text(name).map_or(Some(0), |text| text.parse().ok());
+    let selector = |text: &String| {
+        let (kind, value) = text.split_once(':')?;
+        let (kind, value) = (kind.to_owned(), value.to_owned());
+        Some(Selector { kind, value })
+    };
+    let selectors = side(change, "selectors").iter().map(selector);
+    Some(Entry {
+        id: text("entry_id").unwrap_or_else(|| change.subject.clone()),
+        revision: 0,
+        created_at_seconds: 0,
+        spiffe_id: text("spiffe_id")?,
+        parent_id: text("parent_id")?,
+        selectors: selectors.collect::<Option<_>>()?,
+        x509_svid_ttl_seconds: number("x509_svid_ttl_seconds")?,
+        jwt_svid_ttl_seconds: number("jwt_svid_ttl_seconds")?,
+        federates_with: list("federates_with"),
+        admin: flag("admin"),
+        downstream: flag("downstream"),
+        expires_at_seconds: match text("expires_at") {
+            Some(time) => time.parse::<Timestamp>().ok()?.unix_secs(),
+            None => 0,
+        },
+        dns_names: list("dns_names"),
+        store_svid: flag("store_svid"),
+        hint: text("hint").unwrap_or_default(),
+        disable_x509_svid_prefetch: flag("disable_x509_svid_prefetch"),
+        jwt_svid_include_jti: flag("jwt_svid_include_jti"),
+    })
+}
+
+/// Returns the entry as it was before an assembled leaf, if the leaf records all of it.
+#[must_use]
+pub fn entry_before(leaf: &Leaf) -> Option<Entry> {
+    recorded_entry(leaf, values_before)
+}
+
+/// Returns the entry as it was after an assembled leaf, if the leaf records all of it.
+#[must_use]
+pub fn entry_after(leaf: &Leaf) -> Option<Entry> {
+    recorded_entry(leaf, values_after)
+}
+
+fn recorded_entry(
+    leaf: &Leaf,
+    side: for<'a> fn(&'a Change, &str) -> &'a [String],
+) -> Option<Entry> {
+    let change = Change {
+        subject: leaf.subject.clone(),
+        ..leaf.change.clone()?
+    };
+    let mut values = change.fields.iter().flat_map(|f| side(&change, &f.field));
+    let is_whole = change.continuations == 0 && !values.any(|v| v.contains(WITHHELD_TOKEN));
+    entry_from_fields(&change, side).filter(|_| is_whole)
+}
+
+/// Compares two versions of an entry.
+pub(crate) fn entry_diff(action: &str, before: Option<&Entry>, after: Option<&Entry>) -> Change {
+    let id = after.or(before).map_or("", |entry| &entry.id);
+    let (before, after) = (before.map(entry_fields), after.map(entry_fields));
+    diff(action, id, before, after)
+}
+
+impl State {
+    /// Describes what `entry.create` or `entry.update` would do with these entries.
+    pub(crate) fn entry_changes<'a>(
+        &self,
+        actor: &Actor,
+        action: &str,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Vec<Change> {
+        // Other actors have no policy and no approvers, and the audit event of an entry has its own diff.
+        if !is_remote(actor) {
+            return Vec::new();
+        }
+        let mut budget = Budget::default();
+        let change = |wire: &Entry| {
+            let parsed = RegistrationEntry::try_from(wire).ok().map(|mut entry| {
+                self.use_current_agent_ids(&mut entry);
+                entry
+            });
+            let after = parsed.as_ref().map_or_else(|| wire.clone(), Entry::from);
+            let id = EntryId::parse(&*wire.id).ok();
+            let before = id.and_then(|id| self.entry(&id).map(Entry::from));
+            let before = before.filter(|_| action == "entry.update");
+            let mut change = entry_diff(action, before.as_ref(), Some(&after));
+            if let Some(entry) = &parsed {
+                change
+                    .fields
+                    .extend(self.reach_of_entry(entry, &mut budget));
+            }
+            change
+        };
+        entries.into_iter().map(change).collect()
+    }
+
+    /// Compares a grant with the stored one that has its ID.
+    pub(crate) fn grant_change(&self, action: &str, after: &Grant) -> Change {
+        let before = after.id.parse().ok().and_then(|id| self.grant(&id));
+        let before = before.map(|old| self.grant_fields(&Grant::from(old)));
+        let after_fields = Some(self.grant_fields(after));
+        diff(action, grant_leaf_subject(&after.id), before, after_fields)
+    }
+
+    pub(crate) fn grant_fields(&self, grant: &Grant) -> Fields {
+        let Grant {
+            // The ID is the subject of the change, and `apply()` assigns the creation time.
+            id: _,
+            created_at_ms: _,
+            who,
+            role,
+            scope,
+            until_ms,
+            review_by_ms,
+            basis,
+        } = grant;
+        let role = Role::try_from(*role).unwrap_or_default().as_str_name();
+        Fields::default()
+            .list("who", who.iter().map(|one| self.holder_text(one)))
+            .text("role", &role.trim_start_matches("ROLE_").to_lowercase())
+            .text("scope", scope)
+            .time("until", *until_ms)
+            .time("review_by", *review_by_ms)
+            .text("basis", basis)
+    }
+
+    /// Names a user only by their operator ID. Their selector is derived from their name at the provider, and could
+    /// never be erased from the log.
+    fn holder_text(&self, selector: &Selector) -> String {
+        let text = selector_text(selector);
+        if !selector.value.starts_with(PERSON_SELECTOR_PREFIX) {
+            return text;
+        }
+        let mut operators = self.operators();
+        let known = operators.find(|one| {
+            one.person_selector()
+                .is_some_and(|own| own.kind() == selector.kind && own.value() == selector.value)
+        });
+        match known {
+            Some(operator) => operator_leaf_subject(&operator.id.to_string()),
+            None => operator_leaf_subject("unknown"),
+        }
+    }
+}
+
+pub(crate) fn token_issuer_fields(issuer: &TokenIssuer) -> Fields {
+    let TokenIssuer {
+        // The name is the subject of the change.
+        name: _,
+        platform,
+        url,
+        audience,
+        keys,
+        owner_claims,
+        claims,
+    } = issuer;
+    let platform = match TokenPlatform::try_from(*platform).unwrap_or_default() {
+        TokenPlatform::Github => "github",
+        TokenPlatform::Gitlab => "gitlab",
+        TokenPlatform::Kubernetes => "kubernetes",
+        TokenPlatform::Other | TokenPlatform::Unspecified => "other",
+    };
+    Fields::default()
+        .text("url", url)
+        .text("platform", platform)
+        .text("audience", audience)
+        .digest("keys_sha256", keys)
+        .list("owner_claims", owner_claims)
+        .list("claims", claims)
+}
+
+pub(crate) fn approval_rule_fields(rule: Option<&ApprovalRule>, page: &str) -> Fields {
+    let ApprovalRule {
+        approvals,
+        delay_seconds,
+        forbids_emergencies,
+        demands_authenticators,
+    } = rule.copied().unwrap_or_default();
+    Fields::default()
+        .number("approvals", approvals.into())
+        .number("delay_seconds", delay_seconds)
+        .flag("forbids_emergencies", forbids_emergencies)
+        .flag("demands_authenticators", demands_authenticators)
+        .text("page", page)
+}
+
+pub(crate) fn witness_fields(settings: &WitnessSettings) -> Fields {
+    let WitnessSettings {
+        mode: _,
+        policy,
+        limit_seconds,
+        grace_seconds,
+    } = settings;
+    Fields::default()
+        .text("mode", witness_mode_name(settings.mode()))
+        .list("policy", String::from_utf8_lossy(policy).lines())
+        .number("limit_seconds", *limit_seconds)
+        .number("grace_seconds", *grace_seconds)
+}
+
+/// Lists the fields that the cluster stores for an authority of another server. It ignores all others.
+pub(crate) fn foreign_authority_fields(authority: &Authority) -> Fields {
+    Fields::default()
+        .text("kind", authority_kind_name(authority.kind()))
+        .digest("certificate_sha256", &authority.certificate)
+        .digest("public_key_sha256", &authority.public_key_spki)
+        .time("not_before", authority.not_before_ms)
+        .time("not_after", authority.not_after_ms)
+        .text("imported_from", &authority.imported_from)
+}
+
+pub(crate) fn secret_fields(secret: &WorkloadSecret) -> Fields {
+    let WorkloadSecret {
+        // The name is the subject, the time is the event's, and access has events of its own.
+        name: _,
+        changed_at: _,
+        entry_ids: _,
+        scope,
+        owner,
+        rotate_every,
+        version,
+    } = secret;
+    Fields::default()
+        .list("scope", [scope])
+        .text("owner", owner)
+        .number(
+            "rotate_every_seconds",
+            rotate_every.map_or(0, |every| every.as_secs()),
+        )
+        .number("version", *version)
+}

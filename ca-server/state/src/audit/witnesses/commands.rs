@@ -1,0 +1,89 @@
+//! Descriptions of the commands that configure witnesses and record their cosignatures.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, ChangeWitnesses, CommandResult, RecordCosignatures,
+};
+use prost::Message as _;
+
+use crate::State;
+use crate::audit::changes::diff;
+use crate::audit::changes::objects::witness_fields;
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::FORMAT_WITNESSES;
+use crate::core::refusals::Decision;
+use crate::governance::approvals::text;
+use crate::witness_mode_name;
+
+impl ReplicatedCommand for ChangeWitnesses {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITNESSES,
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::WitnessesChange]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "witnesses.change", "witnesses".to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_witnesses(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangeWitnesses {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        let settings = state.witness_status().and_then(|one| one.settings.clone());
+        Ok(settings.unwrap_or_default().encode_to_vec())
+    }
+
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let (before, after) = state.witness_settings_around(self);
+        let subject = format!("witnesses/{}", witness_mode_name(after.mode()));
+        let (before, after) = (witness_fields(&before), witness_fields(&after));
+        vec![diff("witnesses.change", subject, Some(before), Some(after))]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(text::witnesses(self))
+    }
+}
+
+impl ReplicatedCommand for RecordCosignatures {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_WITNESSES,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "checkpoint.cosign", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_cosignatures(context, self)
+    }
+}

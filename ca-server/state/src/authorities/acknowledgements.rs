@@ -1,0 +1,239 @@
+//! When an authority may begin to sign.
+//!
+//! Responsible for: who must have acknowledged a bundle first, and the grounds
+//! on which an authority becomes active.
+//! Always holds: the leaf of an activation that did not wait names who was
+//! missing; the authority that was active becomes old in the same command.
+//! Not here: collecting acknowledgements (`agents`), timing (a job decides).
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
+use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
+use mintmark_proto::mintmark::raft::v1::{ActivateAuthority, CommandResult, Refusal};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
+
+use crate::State;
+use crate::authorities::authority_state_name;
+use crate::core::apply_context::ApplyContext;
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Names of missing parties in a result; the count in the detail is of all.
+const MISSING_NAMES_MAX: usize = 100;
+
+/// An authority is replaced by force when this part of its life remains.
+const FORCED_ACTIVATION_DIVISOR: i64 = 6;
+
+/// The counted parties that have not acknowledged this authority: issuing
+/// servers that did not prove that they can use it, and agents with an
+/// unexpired SVID that do not serve a bundle with it. An agent that polls has
+/// acknowledged a bundle once it polled again after the answer that had it.
+#[must_use]
+pub fn missing_acknowledgements(state: &State, authority_id: &str, now: Timestamp) -> Vec<String> {
+    let Some(authority) = state.authorities.get(authority_id) else {
+        return Vec::new();
+    };
+    let servers = state
+        .servers()
+        .filter(|server| server.issuing && !authority.proven_by.contains(&server.node_id))
+        .map(|server| format!("server/{}", server.node_id));
+    let sequence = authority.published_sequence;
+    let agents = state
+        .agent_records()
+        .filter(|node| {
+            !node.banned
+                && node.svid_not_after_ms > now.unix_millis()
+                && (sequence == 0 || node.acknowledged_bundle_sequence < sequence)
+        })
+        .map(|node| node.agent_id.clone());
+    servers.chain(agents).collect()
+}
+
+impl State {
+    /// Whether no authority of this kind is active and unexpired: a fresh one
+    /// then begins without waiting for anybody.
+    #[must_use]
+    pub fn lacks_active_authority(&self, kind: AuthorityKind, now: Timestamp) -> bool {
+        self.authorities
+            .active(kind)
+            .is_none_or(|authority| authority.not_after_ms <= now.unix_millis())
+    }
+
+    /// From when on the next one begins whoever is missing; `None` when none is active.
+    #[must_use]
+    pub fn forced_activation_time(&self, kind: AuthorityKind) -> Option<Timestamp> {
+        let active = self.authorities.active(kind)?;
+        let life = active.not_after_ms.saturating_sub(active.not_before_ms);
+        let rest = life / FORCED_ACTIVATION_DIVISOR;
+        Some(Timestamp::from_unix_millis(
+            active.not_after_ms.saturating_sub(rest),
+        ))
+    }
+
+    /// Whether the active authority is so near its end, or so unusable, that
+    /// the next one begins whoever is missing.
+    #[must_use]
+    pub fn activation_is_forced(&self, kind: AuthorityKind, now: Timestamp) -> bool {
+        let Some(active) = self.authorities.active(kind) else {
+            return true;
+        };
+        let life = i128::from(active.not_after_ms) - i128::from(active.not_before_ms);
+        let left = i128::from(active.not_after_ms) - i128::from(now.unix_millis());
+        active.tainted || left * i128::from(FORCED_ACTIVATION_DIVISOR) <= life
+    }
+
+    /// Whether the next one begins without these parties because a server that
+    /// was removed may have kept the active one's key: only servers are not
+    /// waited for.
+    #[must_use]
+    pub fn may_skip_acks_after_server_removal(
+        &self,
+        kind: AuthorityKind,
+        missing_acks: &[String],
+    ) -> bool {
+        let active = self.authorities.active(kind);
+        active.is_some_and(|active| self.may_authority_key_be_exposed(active))
+            && missing_acks
+                .iter()
+                .all(|party| party.starts_with("server/"))
+    }
+
+    pub(crate) fn activate_authority(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ActivateAuthority,
+    ) -> Decision<CommandResult> {
+        let mut authority = self.require_authority(&body.authority_id)?;
+        self.check_activable(&authority, body.ground(), context.now)?;
+        let missing = missing_acknowledgements(self, &body.authority_id, context.now);
+        self.check_ground(context, &authority, body.ground(), &missing)?;
+
+        let before = authority_state_name(&authority);
+        let previous = self.authorities.active(authority.kind()).cloned();
+        if let Some(mut previous) = previous.clone() {
+            previous.state = AuthorityState::Old.into();
+            self.authorities.put(previous);
+        }
+        authority.state = AuthorityState::Active.into();
+        authority.activated_at_ms = context.now.unix_millis();
+        if authority.published_at_ms == 0 {
+            authority.published_at_ms = context.now.unix_millis();
+        }
+        self.authorities.put(authority);
+        let reason = ground_text(body.ground(), missing.len());
+        self.activation_leaves(context, body, before, &reason, &missing);
+        if let Some(previous) = previous {
+            self.record_authority_transition(
+                context,
+                &previous.id,
+                "authority.supersede",
+                "active",
+                "",
+            );
+        }
+        let missing = missing.into_iter().take(MISSING_NAMES_MAX).collect();
+        Ok(CommandResult {
+            missing,
+            ..CommandResult::default()
+        })
+    }
+
+    fn check_activable(
+        &self,
+        authority: &Authority,
+        ground: Ground,
+        now: Timestamp,
+    ) -> Decision<()> {
+        // At a cold start nobody waits, so publishing is part of the same step.
+        let from_prepared =
+            authority.state() == AuthorityState::Prepared && ground == Ground::ColdStart;
+        if authority.state() != AuthorityState::Published && !from_prepared {
+            return Err(CommandRefusal::wrong_state(
+                &authority.id,
+                authority_state_name(authority),
+                "activated",
+            ));
+        }
+        if authority.tainted || authority.not_after_ms <= now.unix_millis() {
+            return Err(CommandRefusal::tainted_or_expired(&authority.id));
+        }
+        Ok(())
+    }
+
+    fn check_ground(
+        &self,
+        context: &ApplyContext<'_>,
+        authority: &Authority,
+        ground: Ground,
+        missing: &[String],
+    ) -> Decision<()> {
+        let kind = authority.kind();
+        let is_planned = matches!(ground, Ground::Acknowledged | Ground::Deadline);
+        if let Some(end) = self.jwt_key_usable_from(authority)
+            && is_planned
+            && context.now < end
+        {
+            return Err(CommandRefusal::published_too_lately(end));
+        }
+        match ground {
+            Ground::Acknowledged if missing.is_empty() => Ok(()),
+            Ground::Acknowledged => {
+                let detail = format!("{} parties have not acknowledged the bundle", missing.len());
+                Err(CommandRefusal {
+                    missing_acknowledgements: missing
+                        .iter()
+                        .take(MISSING_NAMES_MAX)
+                        .cloned()
+                        .collect(),
+                    ..CommandRefusal::new(Refusal::NotAcknowledged, detail)
+                })
+            }
+            Ground::Deadline
+                if self.activation_is_forced(kind, context.now)
+                    || self.may_skip_acks_after_server_removal(kind, missing) =>
+            {
+                Ok(())
+            }
+            Ground::Deadline => Err(CommandRefusal::activated_too_early()),
+            Ground::ColdStart if self.lacks_active_authority(kind, context.now) => Ok(()),
+            Ground::ColdStart => Err(CommandRefusal::no_cold_start()),
+            Ground::Operator => match context.actor.kind() {
+                ActorKind::Local | ActorKind::Admin => Ok(()),
+                _ => Err(CommandRefusal::only_operators_override()),
+            },
+            Ground::Unspecified => Err(CommandRefusal::invalid("the activation has no ground")),
+        }
+    }
+
+    fn activation_leaves(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ActivateAuthority,
+        before: &str,
+        reason: &str,
+        missing: &[String],
+    ) {
+        let id = &body.authority_id;
+        self.refresh_bundle(context);
+        self.finish_replacement_if_done(context.now);
+        let mut leaf = self.authority_leaf(context, id, "authority.activate", before, reason);
+        // More than these never fit in a leaf.
+        leaf.missing = missing.iter().take(32).cloned().collect();
+        self.append_leaf(context, leaf);
+        context.emit(crate::core::event::Event::AuthorityChanged { id: id.clone() });
+    }
+}
+
+fn ground_text(ground: Ground, missing: usize) -> String {
+    let word = match ground {
+        Ground::Unspecified => "unspecified",
+        Ground::Acknowledged => "acknowledged",
+        Ground::Deadline => "deadline",
+        Ground::ColdStart => "cold_start",
+        Ground::Operator => "operator",
+    };
+    if missing == 0 {
+        word.to_owned()
+    } else {
+        format!("{word}, {missing} missing")
+    }
+}

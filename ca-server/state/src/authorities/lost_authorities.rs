@@ -1,0 +1,150 @@
+//! Readmits authorities that signed during the period lost in a restore.
+//!
+//! They stay in the bundle until all their SVIDs have expired, so workloads keep trusting each other while their agents
+//! return one by one. They never sign here. The state's own record of an authority takes precedence over any reported
+//! one. An authority that was tainted or revoked in the lost period is not readmitted, nor is one that was deliberately
+//! pruned, because only statements from the lost period are accepted.
+//!
+//! `ca_server::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, CommandResult};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
+
+use crate::State;
+use crate::agents::RESUME_OFFLINE_MAX;
+use crate::authorities::bundles::check_bundle_authority;
+use crate::authorities::{check_new_authority, is_in_bundle};
+use crate::core::after_restore::AfterRestore;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::format::{FORMAT_RELEASE_0_3, authorities_format};
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Maximum number of authorities per command. A bundle has only a few of each kind.
+const ADOPTED_AUTHORITIES_MAX: usize = 64;
+
+/// Returns the public fields of an authority.
+fn public_part(authority: &Authority) -> Authority {
+    Authority {
+        id: authority.id.clone(),
+        kind: authority.kind,
+        tainted: authority.tainted,
+        not_before_ms: authority.not_before_ms,
+        not_after_ms: authority.not_after_ms,
+        certificate: authority.certificate.clone(),
+        public_key_spki: authority.public_key_spki.clone(),
+        hybrid: authority.hybrid,
+        upstream_chain: authority.upstream_chain.clone(),
+        ..Authority::default()
+    }
+}
+
+impl State {
+    pub(crate) fn adopt_authorities(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &AdoptAuthorities,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_RELEASE_0_3)?;
+        let is_reborn =
+            self.is_epoch_recent(context.now) && self.may_have_lost_bundle(body.bundle_sequence);
+        let lost = self.lost_authorities(&body.authorities, context.now);
+        if !is_reborn || lost.is_empty() {
+            return Err(CommandRefusal::no_authority_missing());
+        }
+        for authority in lost {
+            let id = authority.id.clone();
+            self.authorities.put(authority);
+            self.record_authority_transition(context, &id, "authority.adopt", "none", "");
+        }
+        Ok(CommandResult::default())
+    }
+}
+
+/// Read access to authorities that may have been lost.
+impl State {
+    /// Returns true if this epoch started recently enough that agents from the previous one may still return.
+    #[must_use]
+    pub fn is_epoch_recent(&self, now: Timestamp) -> bool {
+        self.epochs.rebirth.as_ref().is_some_and(|rebirth| {
+            let began_at = Timestamp::from_unix_millis(rebirth.began_at_ms);
+            now.since(began_at) <= RESUME_OFFLINE_MAX
+        })
+    }
+
+    /// Returns true if this bundle sequence number belongs to a period that the state lacks: after the backup, or
+    /// beyond the current bundle if the disks were rolled back.
+    #[must_use]
+    pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
+        let known = match &self.epochs.rebirth {
+            Some(rebirth) if rebirth.known_bundle_sequence == 0 => return false,
+            Some(rebirth) => rebirth.known_bundle_sequence,
+            None => self.bundle_sequence(),
+        };
+        bundle_sequence > known
+    }
+
+    /// Returns the public fields of the authorities in the bundle.
+    #[must_use]
+    pub fn public_bundle_authorities(&self) -> Vec<Authority> {
+        let all = self.all_authorities();
+        all.filter(|one| is_in_bundle(one))
+            .map(public_part)
+            .collect()
+    }
+
+    /// Returns the candidates that are missing and unexpired, in the form in which they would be stored.
+    #[must_use]
+    pub fn lost_authorities(&self, candidates: &[Authority], now: Timestamp) -> Vec<Authority> {
+        let candidates = candidates.iter().take(ADOPTED_AUTHORITIES_MAX);
+        let lost = candidates
+            .filter(|one| one.not_after_ms > now.unix_millis() && self.may_readmit_authority(one));
+        let as_old = |one: &Authority| Authority {
+            state: AuthorityState::Old.into(),
+            prepared_at_ms: one.not_before_ms,
+            last_svid_not_after_ms: one.not_after_ms,
+            ..public_part(one)
+        };
+        lost.map(as_old).collect()
+    }
+
+    /// Returns true if a reported authority is valid, unknown here, and was not tainted or revoked in the lost period.
+    #[must_use]
+    pub fn may_readmit_authority(&self, candidate: &Authority) -> bool {
+        let denied = |rebirth: &Rebirth| {
+            let denied = &rebirth.denied_authorities;
+            denied.binary_search(&candidate.id).is_ok()
+        };
+        let is_same = |known: &Authority| {
+            known.id == candidate.id || known.public_key_spki == candidate.public_key_spki
+        };
+        !candidate.tainted
+            && !self.epochs.rebirth.as_ref().is_some_and(denied)
+            && !self.authorities.iter().any(is_same)
+            && check_new_authority(candidate).is_ok()
+            && check_bundle_authority(candidate).is_ok()
+    }
+}
+
+impl ReplicatedCommand for AdoptAuthorities {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_RELEASE_0_3.max(authorities_format(&self.authorities)),
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        let first = self.authorities.first().map_or("", |one| &one.id);
+        leaf_with_subject(context, "authority.adopt", first.to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.adopt_authorities(context, self)
+    }
+}

@@ -1,0 +1,365 @@
+//! Plans the rotation of authorities as a pure function of the state and the time.
+//!
+//! At most one step per kind is due at a time, and performing it makes at most one other step due. A step that the
+//! state would refuse is never due. `ca_server::authority::rotation` performs the steps.
+
+use std::time::Duration;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::rotation::{
+    DueAuthorityStep, SuccessorStatus, activation_allowed_at, activation_forced_at,
+    due_authority_step,
+};
+use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
+
+use crate::authorities::authority_lifetime::authority_validity;
+use crate::authorities::jwt_keys::has_outdated_jwt_key_type;
+use crate::cluster::data_key::{DataKeyStep, next_data_key_step};
+use crate::{State, missing_acknowledgements};
+
+/// The kinds of authorities that are rotated automatically.
+pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKind::Jwt];
+
+/// How long a prepared authority waits for other servers' proofs of possession before it is published.
+///
+/// Servers without a proof by then count as missing at activation. They do not delay the replacement of a key that a
+/// removed server may know.
+pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
+
+/// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
+pub const TAINTED_SVID_SPREAD_MIN: Duration = Duration::from_secs(10);
+
+/// The rate at which SVIDs are replaced alongside normal load: a third of what one small server can sign.
+const REPLACED_PER_SECOND: u64 = 400;
+
+/// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
+const REVOCATION_GRACE: Duration = Duration::from_secs(5);
+
+/// A step of an authority's rotation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RotationStep {
+    /// Create an authority.
+    Prepare {
+        /// Kind of the new authority.
+        kind: AuthorityKind,
+        /// True if no authority can currently sign.
+        cold_start: bool,
+    },
+    /// Add the authority to the bundle.
+    Publish {
+        /// ID of the authority.
+        id: String,
+    },
+    /// Make the authority active. The previously active one becomes old.
+    Activate {
+        /// ID of the authority.
+        id: String,
+        /// Why the authority may become active.
+        ground: Ground,
+    },
+    /// Remove the authority from the bundle, or abandon it before it signs.
+    Retire {
+        /// ID of the authority.
+        id: String,
+    },
+    /// Make agents replace the authority's SVIDs, as part of an operator-initiated replacement.
+    Taint {
+        /// ID of the authority.
+        id: String,
+        /// Time over which agents spread the replacement.
+        spread: Duration,
+    },
+    /// Remove the authority from the bundle, now that none of its SVIDs is in use.
+    Revoke {
+        /// ID of the authority.
+        id: String,
+    },
+    /// Rotate the data key, which encrypts all other keys.
+    DataKey(DataKeyStep),
+    /// Create the next trust-domain key.
+    TrustDomainKey,
+}
+
+/// Returns true if this server may still need the authority's private key.
+#[must_use]
+pub fn is_private_key_needed(authority: &Authority) -> bool {
+    use AuthorityState::{Active, Old, Prepared, Published};
+    matches!(authority.state(), Prepared | Published | Active | Old)
+}
+
+fn is_on_its_way(authority: &Authority) -> bool {
+    matches!(
+        authority.state(),
+        AuthorityState::Prepared | AuthorityState::Published
+    )
+}
+
+/// Returns the authorities for which this server has yet to prove possession of the key.
+#[must_use]
+pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authority> {
+    // A leaving server's proof is not required, but it may be the only server available.
+    let own = state.server(node_id);
+    let mine = own.is_some_and(|server| server.issuing || server.leaving);
+    let due = |authority: &&Authority| {
+        let counts = is_on_its_way(authority) || authority.state() == AuthorityState::Active;
+        counts && !authority.tainted && !authority.proven_by.contains(&node_id)
+    };
+    if mine {
+        state.all_authorities().filter(due).cloned().collect()
+    } else {
+        Vec::new()
+    }
+}
+
+/// Returns the due steps: at most one per authority kind and per key, so that none blocks another.
+#[must_use]
+pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationStep> {
+    let kinds = ROTATED_KINDS.into_iter();
+    let due = kinds.filter_map(|kind| plan_kind(state, kind, node_id, now));
+    let key = state
+        .needs_next_trust_domain_key()
+        .then_some(RotationStep::TrustDomainKey);
+    due.chain(next_data_key_step(state).map(RotationStep::DataKey))
+        .chain(key)
+        .collect()
+}
+
+fn plan_kind(
+    state: &State,
+    kind: AuthorityKind,
+    node_id: u64,
+    now: Timestamp,
+) -> Option<RotationStep> {
+    let settings = state.settings()?;
+    let hybrid = kind == AuthorityKind::X509 && settings.pq() == PqMode::Hybrid;
+    // A removed server may have kept the keys that it received before it left, so they are replaced.
+    let is_outdated = |authority: &Authority| {
+        // A restored successor may be the only authority that partners still trust, so it signs before it is replaced.
+        let is_needed_by_partners =
+            is_on_its_way(authority) && state.was_fetched_before_restore(authority, now);
+        let is_known = state.may_authority_key_be_exposed(authority) && !is_needed_by_partners;
+        authority.hybrid != hybrid
+            || is_known
+            || has_outdated_jwt_key_type(settings, authority)
+            || state.should_replace_authority(authority)
+    };
+    let active = state.active_authority(kind);
+    let cold = state.lacks_active_authority(kind, now);
+    let mut on_its_way = None;
+    for authority in state
+        .authorities(kind)
+        .filter(|authority| is_on_its_way(authority))
+    {
+        let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
+        // Only one successor per kind can be pending, so retire this one before preparing a better one.
+        if is_outdated(authority) || useless {
+            return Some(RotationStep::Retire {
+                id: authority.id.clone(),
+            });
+        }
+        on_its_way = Some(authority);
+    }
+    let is_to_go = active.is_some_and(|active| is_outdated(active) || active.tainted);
+    // The log retains the next key as first sealed, so wait for a data key that no removed server has.
+    let is_tainted = active.is_some_and(|active| active.tainted);
+    let waits_for_data_key = state.may_data_key_be_exposed() && !is_tainted;
+    let step = match on_its_way {
+        None if cold => Some(RotationStep::Prepare {
+            kind,
+            cold_start: true,
+        }),
+        None if is_to_go && !waits_for_data_key => Some(RotationStep::Prepare {
+            kind,
+            cold_start: false,
+        }),
+        None => {
+            let due = due_authority_step(active.map(authority_validity), None, now);
+            matches!(due, DueAuthorityStep::Prepare).then_some(RotationStep::Prepare {
+                kind,
+                cold_start: false,
+            })
+        }
+        Some(next) if next.state() == AuthorityState::Prepared => {
+            plan_prepared(state, next, cold, node_id, now)
+        }
+        Some(next) => {
+            // Switch early if the successor has a different upstream root.
+            let root = |authority: &Authority| authority.upstream_chain.first().cloned();
+            let is_to_go = is_to_go || active.is_some_and(|active| root(active) != root(next));
+            plan_published(state, next, active, cold, is_to_go, now)
+        }
+    };
+    step.or_else(|| retirable(state, kind, now))
+        .or_else(|| withdrawal(state, kind, now))
+}
+
+/// Plans the withdrawal of a superseded authority in a replacement: it is tainted, then revoked once all its SVIDs have
+/// been replaced.
+///
+/// JWT-SVIDs that workloads hold cannot be replaced, so a JWT authority is instead retired when its last token expires.
+/// The same happens if an agent never reports back.
+fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
+    let mut old = state
+        .authorities(kind)
+        .filter(|authority| state.should_withdraw_authority(authority));
+    old.find_map(|authority| {
+        let id = authority.id.clone();
+        if !authority.tainted {
+            let spread = tainted_svid_replacement_period(state);
+            return Some(RotationStep::Taint { id, spread });
+        }
+        let is_replaced = kind == AuthorityKind::X509
+            && revocable_from(authority) <= now
+            && authority.last_pod_svid_not_after_ms < now.unix_millis()
+            && state
+                .agents_with_svids_signed_by(authority, now)
+                .next()
+                .is_none();
+        is_replaced.then_some(RotationStep::Revoke { id })
+    })
+}
+
+/// Returns the period over which agents replace all valid SVIDs. It grows with their number, up to the time that
+/// regular renewal would take.
+#[must_use]
+pub fn tainted_svid_replacement_period(state: &State) -> Duration {
+    let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
+    let half_life = state
+        .settings()
+        .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
+    let wanted = Duration::from_secs((valid / REPLACED_PER_SECOND).min(half_life));
+    wanted.max(TAINTED_SVID_SPREAD_MIN)
+}
+
+/// Returns the earliest time at which a tainted authority may be revoked, provided that none of its SVIDs is in use.
+#[must_use]
+pub fn revocable_from(authority: &Authority) -> Timestamp {
+    let spread = Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_SPREAD_MIN);
+    Timestamp::from_unix_millis(authority.tainted_at_ms)
+        .saturating_add(spread)
+        .saturating_add(REVOCATION_GRACE)
+}
+
+fn plan_prepared(
+    state: &State,
+    next: &Authority,
+    cold: bool,
+    node_id: u64,
+    now: Timestamp,
+) -> Option<RotationStep> {
+    // A server may take this step only after proving that it can use the key.
+    if !next.proven_by.contains(&node_id) {
+        return None;
+    }
+    let id = next.id.clone();
+    if cold {
+        return Some(RotationStep::Activate {
+            id,
+            ground: Ground::ColdStart,
+        });
+    }
+    let issuing = state.servers().filter(|server| server.issuing);
+    let all = issuing
+        .into_iter()
+        .all(|server| next.proven_by.contains(&server.node_id));
+    (all || has_waited(next, now)).then_some(RotationStep::Publish { id })
+}
+
+fn has_waited(next: &Authority, now: Timestamp) -> bool {
+    now.since(Timestamp::from_unix_millis(next.prepared_at_ms)) >= KEY_POSSESSION_PROOF_WAIT
+}
+
+fn plan_published(
+    state: &State,
+    next: &Authority,
+    active: Option<&Authority>,
+    cold: bool,
+    is_to_go: bool,
+    now: Timestamp,
+) -> Option<RotationStep> {
+    let id = next.id.clone();
+    if cold {
+        return Some(RotationStep::Activate {
+            id,
+            ground: Ground::ColdStart,
+        });
+    }
+    // External services must see the next key first.
+    if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
+        return None;
+    }
+    // So must pods whose files Kubernetes writes.
+    if state
+        .earliest_activation_for_pods(next, now)
+        .is_some_and(|end| now < end)
+    {
+        return None;
+    }
+    // So must federation partners, which poll for it.
+    if state
+        .earliest_activation_for_partners(next, now)
+        .is_some_and(|end| now < end)
+    {
+        return None;
+    }
+    // A successor is published for hours and this runs after every change, so visit the agents only when it matters.
+    let is_early = |active: &Authority| {
+        now < activation_allowed_at(authority_validity(active))
+            && !state.may_authority_key_be_exposed(active)
+    };
+    if !is_to_go && active.is_some_and(is_early) {
+        return None;
+    }
+    let missing = missing_acknowledgements(state, &next.id, now);
+    let acknowledged = missing.is_empty();
+    if is_to_go && acknowledged {
+        return Some(RotationStep::Activate {
+            id,
+            ground: Ground::Acknowledged,
+        });
+    }
+    // A tainted authority cannot sign, so waiting would stop issuance.
+    let unusable = active.is_some_and(|active| active.tainted);
+    let for_servers = state.may_skip_acks_after_server_removal(next.kind(), &missing);
+    if unusable || for_servers && has_waited(next, now) {
+        return Some(RotationStep::Activate {
+            id,
+            ground: Ground::Deadline,
+        });
+    }
+    let successor = SuccessorStatus {
+        validity: authority_validity(next),
+        acknowledged,
+    };
+    match due_authority_step(active.map(authority_validity), Some(successor), now) {
+        DueAuthorityStep::Activate { forced: false } => Some(RotationStep::Activate {
+            id,
+            ground: Ground::Acknowledged,
+        }),
+        DueAuthorityStep::Activate { forced: true } => state
+            .activation_is_forced(next.kind(), now)
+            .then_some(RotationStep::Activate {
+                id,
+                ground: Ground::Deadline,
+            }),
+        _ => None,
+    }
+}
+
+/// Returns the latest time at which a healthy cluster replaces this authority.
+#[must_use]
+pub fn replacement_deadline(authority: &Authority) -> Timestamp {
+    activation_forced_at(authority_validity(authority))
+}
+
+/// Plans the retirement of an old authority whose last SVID has expired.
+fn retirable(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
+    let mut old = state
+        .authorities(kind)
+        .filter(|authority| authority.state() == AuthorityState::Old);
+    old.find(|authority| authority.last_svid_not_after_ms < now.unix_millis())
+        .map(|authority| RotationStep::Retire {
+            id: authority.id.clone(),
+        })
+}

@@ -1,0 +1,8 @@
+//! The cluster itself: its settings, servers, sealed keys and epochs.
+
+pub(crate) mod data_key;
+pub(crate) mod epoch;
+pub(crate) mod servers;
+pub(crate) mod settings;
+pub(crate) mod trust_domain_key_change;
+pub(crate) mod vault;

@@ -1,0 +1,575 @@
+//! Recovery from a state that has lost part of its history.
+//!
+//! This module holds issuance when data loss is detected, starts a new epoch, and readmits agents that renewed their
+//! SVIDs during the lost period. A hold lasts until an operator starts an epoch. Every position in an epoch is later
+//! than all positions in the previous one. Anything that could grant access, such as join tokens and idempotent
+//! results, does not outlive its epoch, and agents denied during the lost period are not readmitted. The state itself
+//! is restored by `ca_server::restore`.
+
+mod commands;
+
+use std::collections::BTreeSet;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::selector::Selector;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::x509pop::is_certificate_selector;
+use mintmark_proto::convert::ids::selectors_to_state;
+use mintmark_proto::mintmark::audit::v1::{Attestation, Leaf};
+use mintmark_proto::mintmark::raft::v1::{
+    AdoptAgent, BanAgent, BeginEpoch, CommandResult, HoldIssuing, LostBan, NoteBackup, Refusal,
+};
+use mintmark_proto::mintmark::state::v1::{
+    AttestedNode, AuthorityState, FormerServer, Hold, Rebirth, Server,
+};
+
+use crate::State;
+use crate::agents::{AttestedAgent, JOIN_TOKEN_METHOD, RESUME_OFFLINE_MAX};
+use crate::authorities::bundles::TrustDomainBundle;
+use crate::cluster::servers::{check_server, first_id_of_epoch};
+use crate::cluster::settings::{EPOCH_MAX, check_log_key};
+use crate::core::apply_context::{
+    ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject, parse_sha256,
+};
+use crate::core::event::Event;
+use crate::core::format::{FORMAT_EPOCHS, FORMAT_GUARDS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
+use crate::issuance::SERIAL_LENGTH;
+
+/// Maximum number of denied agents that an epoch records.
+pub const EPOCH_DENIED_AGENTS_MAX: usize = 10_000;
+
+/// Maximum number of recipients of an encrypted backup.
+pub const BACKUP_RECIPIENTS_MAX: usize = 32;
+
+/// Maximum number of former servers that the state records.
+const FORMER_SERVERS_MAX: usize = 32;
+
+/// Maximum length of an epoch's reason and of a backup recipient.
+const TEXT_MAX: usize = 128;
+
+/// The state's record of data loss, restores and backups.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct EpochHistory {
+    pub(crate) hold: Option<Hold>,
+    pub(crate) rebirth: Option<Rebirth>,
+    pub(crate) backed_up_at_ms: i64,
+}
+
+impl State {
+    pub(crate) fn hold_issuing(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &HoldIssuing,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_EPOCHS)?;
+        let agent = self.parse_agent_id(&body.agent_id)?;
+        self.check_serial_is_unknown(&body.serial)?;
+        if self.format_version() >= FORMAT_RELEASE_0_3 {
+            self.check_proof_of_data_loss(body, context.now)?;
+        }
+        if self.epochs.hold.is_some() {
+            return Ok(CommandResult::default());
+        }
+        self.epochs.hold = Some(Hold {
+            since_ms: context.now.unix_millis(),
+            agent_id: agent.to_string(),
+            serial: body.serial.clone(),
+        });
+        self.append_leaf(
+            context,
+            leaf_with_subject(context, "cluster.hold", agent.to_string()),
+        );
+        context.emit(Event::SettingsChanged);
+        Ok(CommandResult::default())
+    }
+
+    /// Rejects the serial number of a known SVID. Another server may have issued it without the proposer knowing yet.
+    pub(crate) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
+        match self.serials.contains(&serial(serial_bytes)?) {
+            true => Err(CommandRefusal::svid_known()),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails while issuance is held until an operator confirms a restore.
+    pub(crate) fn check_issuance_not_held(&self) -> Decision<()> {
+        if self.epochs.hold.is_none() {
+            return Ok(());
+        }
+        let detail =
+            "agents remember a later state than this one; an operator has to confirm the restore";
+        Err(CommandRefusal::new(Refusal::Held, detail))
+    }
+
+    pub(crate) fn begin_epoch(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &BeginEpoch,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_EPOCHS)?;
+        let rebirth = self.check_epoch(context, body)?;
+        let log_key = body.log_key.clone().unwrap_or_default();
+        let log_verifier = check_log_key(&log_key, self.require_trust_domain()?)?;
+        let record = body.log_key_record.clone().unwrap_or_default();
+        if record.name != log_key.vault_record {
+            return Err(CommandRefusal::invalid(
+                "the log's key lies in another vault record",
+            ));
+        }
+        self.check_vault_record(&record)?;
+        let only_server = self.check_only_server(context, body)?;
+        let bans = self.check_lost_bans(&body.bans)?;
+        let Some(cluster) = &mut self.cluster else {
+            return Err(not_initialized_refusal());
+        };
+        cluster.epoch = body.epoch;
+        cluster.log_key = log_key;
+        cluster.log_verifier = log_verifier;
+        self.vault.put_record(record);
+        // The new log has its own origin, key and checkpoints.
+        self.audit.last_checkpoint = None;
+        self.witnesses.reset(context.now, None);
+        // These may have been consumed, revoked or answered differently during the lost period.
+        self.tokens = crate::agents::join_tokens::JoinTokens::default();
+        self.end_all_sessions(context.now);
+        self.approvals.void_all_requests(context.now);
+        self.idempotency = crate::core::idempotency::RememberedResults::default();
+        if let Some(server) = only_server {
+            self.abandon_trust_domain_key_change();
+            self.keep_only(server, body);
+        }
+        self.revoke_lost(&body.revoked_authorities);
+        self.mistrust_keys(context.now);
+        self.remember_denied(&rebirth, context.now);
+        self.epochs.hold = None;
+        self.epochs.rebirth = Some(rebirth);
+        self.renumber_bundle(context);
+        let leaf = Leaf {
+            reason: body.ground.clone(),
+            ..leaf_with_subject(context, "cluster.epoch", format!("epoch/{}", body.epoch))
+        };
+        self.append_leaf(context, leaf);
+        if self.format_version() >= FORMAT_GUARDS {
+            self.record_lost_denials(context, body);
+        }
+        for (agent, certificate) in bans {
+            self.restore_ban(context, &agent, certificate)?;
+        }
+        context.emit(Event::Initialized);
+        Ok(CommandResult::default())
+    }
+
+    /// Writes the epoch's revocations and evictions to the new audit log, where a later restore of the same backup looks
+    /// for them.
+    fn record_lost_denials(&mut self, context: &mut ApplyContext<'_>, body: &BeginEpoch) {
+        let denial = |context: &ApplyContext<'_>, action: &str, subject: &str| Leaf {
+            reason: body.ground.clone(),
+            ..leaf_with_subject(context, action, subject.to_owned())
+        };
+        for id in &body.revoked_authorities {
+            let leaf = denial(context, "authority.revoke", id);
+            self.append_leaf(context, leaf);
+        }
+        let denied = body.denied_agents.iter();
+        for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
+            if self.nodes.get(&agent).is_some() {
+                continue;
+            }
+            // A leaf hides the ID of a join token agent that has no record. This one's token was used, so it is no secret.
+            let record = unknown_agent(&agent, context.now);
+            self.nodes.put(agent.clone(), record);
+            let leaf = denial(context, "agent.evict", agent.as_str());
+            self.append_leaf(context, leaf);
+            self.nodes.remove(&agent);
+        }
+    }
+
+    fn check_lost_bans(&self, bans: &[LostBan]) -> Decision<Vec<(SpiffeId, Option<Selector>)>> {
+        if !bans.is_empty() {
+            self.check_format(FORMAT_GUARDS)?;
+        }
+        if bans.len() > EPOCH_DENIED_AGENTS_MAX {
+            return Err(CommandRefusal::too_many_denied_agents(
+                EPOCH_DENIED_AGENTS_MAX,
+            ));
+        }
+        let parse = |ban: &LostBan| {
+            let certificate = ban.certificate_selector.parse::<Selector>().ok();
+            let certificate = certificate.filter(is_certificate_selector);
+            if certificate.is_none() && !ban.certificate_selector.is_empty() {
+                return Err(CommandRefusal::invalid(
+                    "a ban has a selector that is not a certificate's",
+                ));
+            }
+            Ok((self.parse_agent_id(&ban.agent_id)?, certificate))
+        };
+        bans.iter().map(parse).collect()
+    }
+
+    /// Stores a banned record even if the agent is unknown: an eviction alone would let it attest again.
+    fn restore_ban(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        agent: &SpiffeId,
+        certificate: Option<Selector>,
+    ) -> Decision<CommandResult> {
+        let known = self.nodes.get(agent).cloned();
+        let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
+        if let Some(certificate) = certificate {
+            // The agent may have attested with a newer certificate since.
+            node.selectors.retain(|one| !is_certificate_selector(one));
+            node.selectors.insert(certificate);
+            node.record.selectors = selectors_to_state(&node.selectors);
+        }
+        self.log_agent_change(agent, Some(&node.selectors));
+        self.nodes.put(agent.clone(), node);
+        self.use_joined_id_in_entries(context, agent);
+        let agent_id = agent.to_string();
+        self.ban_agent(context, &BanAgent { agent_id })
+    }
+
+    fn check_epoch(&self, context: &ApplyContext<'_>, body: &BeginEpoch) -> Decision<Rebirth> {
+        let next = self.epoch().saturating_add(1);
+        if body.epoch != next || next > EPOCH_MAX {
+            return Err(CommandRefusal::wrong_epoch(next, body.epoch));
+        }
+        if body.ground.is_empty() || body.ground.len() > TEXT_MAX {
+            return Err(CommandRefusal::invalid(
+                "the epoch has no ground, or too long a one",
+            ));
+        }
+        if body.denied_agents.len() > EPOCH_DENIED_AGENTS_MAX {
+            return Err(CommandRefusal::too_many_denied_agents(
+                EPOCH_DENIED_AGENTS_MAX,
+            ));
+        }
+        let mut denied_agents = body.denied_agents.clone();
+        for agent in &denied_agents {
+            self.parse_agent_id(agent)?;
+        }
+        denied_agents.sort();
+        denied_agents.dedup();
+        Ok(Rebirth {
+            began_at_ms: context.now.unix_millis(),
+            known_until_ms: body.known_until_ms.min(context.now.unix_millis()),
+            denied_agents,
+            denied_authorities: self.unknown_authorities(&body.revoked_authorities),
+            former_servers: self.former_servers(body.only_server.as_ref()),
+            known_bundle_sequence: self.known_bundle_sequence(body),
+        })
+    }
+
+    /// Returns the sequence number of the last bundle before the lost period, or 0 in earlier formats. An epoch that
+    /// only renumbers, after an earlier restore from the same backup, loses nothing further.
+    fn known_bundle_sequence(&self, body: &BeginEpoch) -> u64 {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
+            return 0;
+        }
+        let is_renumbered = body.only_server.is_none() && self.epochs.hold.is_none();
+        let last = self.epochs.rebirth.as_ref().filter(|_| is_renumbered);
+        last.map_or_else(|| self.bundle_sequence(), |last| last.known_bundle_sequence)
+    }
+
+    /// Returns the revoked authorities that this state has never seen. Earlier formats record none.
+    fn unknown_authorities(&self, withdrawn: &[String]) -> Vec<String> {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
+            return Vec::new();
+        }
+        let unknown = withdrawn
+            .iter()
+            .filter(|id| self.authorities.get(id).is_none());
+        let mut unknown: BTreeSet<&String> = unknown.collect();
+        // A foreign authority could otherwise be imported again after the next epoch.
+        if self.format_version() >= FORMAT_GUARDS {
+            let last = self.epochs.rebirth.iter();
+            unknown.extend(last.flat_map(|last| &last.denied_authorities));
+        }
+        unknown.into_iter().cloned().collect()
+    }
+
+    /// Returns the servers that are dropped when the cluster continues with only this one.
+    fn former_servers(&self, only_server: Option<&Server>) -> Vec<FormerServer> {
+        if self.format_version() < FORMAT_RELEASE_0_3 {
+            return Vec::new();
+        }
+        let gone = self
+            .servers
+            .by_id
+            .values()
+            .filter(|_| only_server.is_some());
+        let gone = gone.map(|server| FormerServer {
+            name: server.name.clone(),
+            api_address: server.api_address.clone(),
+        });
+        let rebirth = self.epochs.rebirth.iter();
+        let earlier = rebirth.flat_map(|rebirth| rebirth.former_servers.iter().cloned());
+        let mut former: Vec<FormerServer> = Vec::new();
+        for server in gone.chain(earlier).take(FORMER_SERVERS_MAX) {
+            let is_at = |address: &String| *address == server.api_address;
+            let is_known = former.iter().any(|one| is_at(&one.api_address));
+            if !is_known && !only_server.is_some_and(|only| is_at(&only.api_address)) {
+                former.push(server);
+            }
+        }
+        former
+    }
+
+    fn check_only_server(
+        &self,
+        context: &ApplyContext<'_>,
+        body: &BeginEpoch,
+    ) -> Decision<Option<Server>> {
+        let Some(server) = &body.only_server else {
+            return match body.wrapped_data_keys.is_empty() {
+                true => Ok(None),
+                false => Err(CommandRefusal::invalid("a data key is wrapped for nobody")),
+            };
+        };
+        check_server(server)?;
+        let expected = self.first_server_id(body.epoch);
+        if server.node_id != expected {
+            let detail = format!("the server's id is {}, not {expected}", server.node_id);
+            return Err(CommandRefusal::invalid(detail));
+        }
+        for key in &body.wrapped_data_keys {
+            crate::cluster::vault::check_wrapped_key(key)?;
+            if key.node_id != server.node_id {
+                return Err(CommandRefusal::invalid(
+                    "a data key is wrapped for an unknown server",
+                ));
+            }
+        }
+        Ok(Some(Server {
+            admitted_at_ms: context.now.unix_millis(),
+            ..server.clone()
+        }))
+    }
+
+    /// Makes this server the only member of the cluster.
+    fn keep_only(&mut self, server: Server, body: &BeginEpoch) {
+        let gone: Vec<u64> = self.servers.by_id.keys().copied().collect();
+        for node in gone {
+            self.vault.remove_wrapped_keys(node);
+        }
+        self.servers.by_id.clear();
+        self.servers.reserve_id(server.node_id);
+        self.servers.by_id.insert(server.node_id, server);
+        for key in &body.wrapped_data_keys {
+            self.vault.put_wrapped_key(key.clone());
+        }
+    }
+
+    /// Removes authorities that were revoked during the lost period from the bundle. That includes the active one,
+    /// because nothing in this epoch relies on it yet.
+    fn revoke_lost(&mut self, ids: &[String]) {
+        for id in ids {
+            self.authorities.revoke_foreign(id);
+            let Some(mut authority) = self.authorities.get(id).cloned() else {
+                continue;
+            };
+            authority.tainted = true;
+            authority.state = AuthorityState::Revoked.into();
+            self.vault.remove_record(&authority.vault_record);
+            self.authorities.put(authority);
+        }
+    }
+
+    /// Records the denials as evictions, so that they still apply when the next epoch replaces the list.
+    fn remember_denied(&mut self, rebirth: &Rebirth, now: Timestamp) {
+        let Some(evictions) = &mut self.evictions else {
+            return;
+        };
+        let denied = rebirth.denied_agents.iter();
+        for agent in denied.filter_map(|agent| SpiffeId::parse(agent).ok()) {
+            evictions.insert(&agent, now);
+        }
+    }
+
+    /// Schedules the previous epoch's authorities and data keys for immediate rotation, as after removing a server.
+    /// Others may have a copy of the data that this state was restored from.
+    fn mistrust_keys(&mut self, now: Timestamp) {
+        self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(now);
+        let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
+        self.vault.exposed_data_key_version = data_key
+            .unwrap_or(0)
+            .max(self.vault.exposed_data_key_version);
+    }
+
+    fn renumber_bundle(&mut self, context: &mut ApplyContext<'_>) {
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        cluster.bundle = TrustDomainBundle::from_authorities(
+            &cluster.trust_domain,
+            &self.authorities,
+            &cluster.settings,
+            cluster.epoch,
+            1,
+        );
+        context.emit(Event::BundleChanged);
+    }
+
+    pub(crate) fn adopt_agent(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &AdoptAgent,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_EPOCHS)?;
+        let agent = self.check_adoption(body, context.now)?;
+        let (key, serial) = (body.key_spki_sha256.clone(), serial(&body.serial)?);
+        let old = self.nodes.get(&agent).cloned();
+        let mut node = old.unwrap_or_else(|| unknown_agent(&agent, context.now));
+        node.record = AttestedNode {
+            key_spki_sha256: key.clone(),
+            pending_key_spki_sha256: Vec::new(),
+            current_serial: body.serial.clone(),
+            pending_serial: Vec::new(),
+            svid_not_after_ms: node.record.svid_not_after_ms.max(body.not_after_ms),
+            last_issued_at_ms: body.issued_at_ms,
+            ..node.record
+        };
+        let record = node.record.clone();
+        self.log_agent_change(&agent, Some(&node.selectors));
+        self.log_agent_svid_update(&agent);
+        self.nodes.put(agent.clone(), node);
+        self.serials.insert(serial, body.not_after_ms);
+        let leaf = Leaf {
+            attestation: Some(Attestation {
+                method: "lost-svid".to_owned(),
+                spki_sha256: key,
+                ..Attestation::default()
+            }),
+            ..leaf_with_subject(context, "agent.adopt", agent.to_string())
+        };
+        self.append_leaf(context, leaf);
+        context.emit(Event::AgentChanged(agent));
+        Ok(CommandResult {
+            node: Some(record),
+            ..CommandResult::default()
+        })
+    }
+
+    /// Validates the readmission of an agent whose SVID this state never issued, without changing the state.
+    pub(crate) fn check_adoption(&self, body: &AdoptAgent, now: Timestamp) -> Decision<SpiffeId> {
+        let agent = self.parse_agent_id(&body.agent_id)?;
+        parse_sha256("key_spki_sha256", &body.key_spki_sha256)?;
+        let serial = serial(&body.serial)?;
+        let Some(rebirth) = &self.epochs.rebirth else {
+            return Err(CommandRefusal::nothing_lost());
+        };
+        if now.since(Timestamp::from_unix_millis(rebirth.began_at_ms)) > RESUME_OFFLINE_MAX {
+            return Err(CommandRefusal::restored_long_ago());
+        }
+        // The issuing server's clock may have been ahead.
+        let skew = i64::try_from(ISSUANCE_CLOCK_SKEW_MAX.as_millis()).unwrap_or(i64::MAX);
+        if body.issued_at_ms > rebirth.began_at_ms.saturating_add(skew) {
+            return Err(CommandRefusal::svid_of_known_time());
+        }
+        if self.serials.contains(&serial)
+            || rebirth.denied_agents.binary_search(&body.agent_id).is_ok()
+        {
+            return Err(CommandRefusal::agent_denied());
+        }
+        let known = self.nodes.get(&agent).map(|node| &node.record);
+        if known.is_some_and(|record| record.banned) {
+            return Err(CommandRefusal::agent_banned(agent));
+        }
+        if known.is_some_and(|record| {
+            record.last_issued_at_ms >= body.issued_at_ms.saturating_add(skew)
+        }) {
+            return Err(CommandRefusal::newer_svid_known());
+        }
+        if self.format_version() >= FORMAT_RELEASE_0_3 {
+            self.check_issued_during_data_loss(body, now)?;
+        }
+        Ok(agent)
+    }
+
+    /// Records an eviction, so that the agent cannot be readmitted with an old SVID.
+    pub(crate) fn deny_agent_readmission(&mut self, agent: &SpiffeId, now: Timestamp) {
+        if let Some(evictions) = &mut self.evictions {
+            evictions.insert(agent, now);
+        } else if let Some(rebirth) = &mut self.epochs.rebirth {
+            let denied = &mut rebirth.denied_agents;
+            if let Err(place) = denied.binary_search_by(|one| one.as_str().cmp(agent.as_str())) {
+                denied.insert(place, agent.to_string());
+            }
+        }
+    }
+
+    pub(crate) fn record_backup(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &NoteBackup,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_EPOCHS)?;
+        let texts = &body.recipients;
+        if texts.is_empty()
+            || texts.len() > BACKUP_RECIPIENTS_MAX
+            || texts.iter().any(|text| text.len() > TEXT_MAX)
+        {
+            return Err(CommandRefusal::invalid(
+                "the back-up names no recipient, or too many",
+            ));
+        }
+        if body.is_complete {
+            self.epochs.backed_up_at_ms = context.now.unix_millis();
+            return Ok(CommandResult::default());
+        }
+        for recipient in texts {
+            let leaf = leaf_with_subject(context, "backup.create", recipient.clone());
+            self.append_leaf(context, leaf);
+        }
+        Ok(CommandResult::default())
+    }
+}
+
+/// Read access to the epoch.
+impl State {
+    /// Returns the start and cause of the issuance hold, if there is one.
+    #[must_use]
+    pub fn issuance_hold(&self) -> Option<&Hold> {
+        self.epochs.hold.as_ref()
+    }
+
+    /// Returns how this epoch started, or `None` if the cluster was created in it.
+    #[must_use]
+    pub fn epoch_start(&self) -> Option<&Rebirth> {
+        self.epochs.rebirth.as_ref()
+    }
+
+    /// Returns the time of the last completed backup.
+    #[must_use]
+    pub fn last_backup_time(&self) -> Option<Timestamp> {
+        let at = self.epochs.backed_up_at_ms;
+        (at != 0).then(|| Timestamp::from_unix_millis(at))
+    }
+
+    /// Returns the node ID for the first server of an epoch.
+    #[must_use]
+    pub fn first_server_id(&self, epoch: u64) -> u64 {
+        self.servers.next_id.max(first_id_of_epoch(epoch))
+    }
+}
+
+fn serial(bytes: &[u8]) -> Decision<[u8; SERIAL_LENGTH]> {
+    let serial = <[u8; SERIAL_LENGTH]>::try_from(bytes);
+    serial.map_err(|_| CommandRefusal::invalid("the serial number must be 16 bytes"))
+}
+
+/// Builds the record of an agent that attested during the lost period. Its selectors are unknown.
+fn unknown_agent(agent: &SpiffeId, now: Timestamp) -> AttestedAgent {
+    let method = agent.path().split('/').nth(3).unwrap_or_default();
+    AttestedAgent {
+        record: AttestedNode {
+            agent_id: agent.to_string(),
+            attestation_type: method.to_owned(),
+            // Every method except join tokens can re-attest, even with a new key.
+            can_reattest: method != JOIN_TOKEN_METHOD,
+            attested_at_ms: now.unix_millis(),
+            ..AttestedNode::default()
+        },
+        selectors: Default::default(),
+    }
+}

@@ -1,0 +1,104 @@
+//! Descriptions of the commands that initialize the cluster and change its settings.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, CommandResult, InitializeCluster};
+use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+
+use super::keeps_for_a_time;
+use crate::State;
+use crate::audit::changes::{Fields, diff};
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::Decision;
+use crate::governance::approvals::text;
+use crate::to_key_values;
+
+impl ReplicatedCommand for InitializeCluster {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::FoundingServer],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.initialize", self.trust_domain.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.initialize_cluster(context, self)
+    }
+}
+
+impl ReplicatedCommand for ChangeSettings {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: self.settings.as_ref().map_or(FORMAT_FIRST, settings_format),
+            senders: vec![Sender::Server, Sender::FormerlyAdmin],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::Replayed(&[Withdrawal::SettingsChange]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "settings.change", "settings".to_owned())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_settings(context, self)
+    }
+}
+
+impl ReviewedCommand for ChangeSettings {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>> {
+        Ok(state.require_settings()?.revision.to_be_bytes().to_vec())
+    }
+
+    fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
+        let fields = |settings: &Settings| {
+            let values = to_key_values(settings).into_iter();
+            values.fold(Fields::default(), |all, (key, value)| all.text(key, &value))
+        };
+        let before = state.settings();
+        let revision = before.map_or(0, |old| old.revision).saturating_add(1);
+        let subject = format!("settings/{revision}");
+        let after = self.settings.as_ref().map(fields);
+        vec![diff("settings.change", subject, before.map(fields), after)]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        self.settings.as_ref().map(text::settings)
+    }
+}
+
+/// Returns the first format that has all of these settings.
+fn settings_format(settings: &Settings) -> u32 {
+    if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
+        FORMAT_RELEASE_0_3
+    } else if settings.provider.is_some() {
+        FORMAT_GRANTS
+    } else if keeps_for_a_time(settings) {
+        FORMAT_AUDIT_ERASURE
+    } else {
+        FORMAT_FIRST
+    }
+}

@@ -1,0 +1,5 @@
+//! Detection findings, incidents and reports.
+
+pub(crate) mod detection;
+pub(crate) mod incidents;
+pub(crate) mod reports;

@@ -1,0 +1,311 @@
+//! Incidents with their notes and notification deadlines.
+//!
+//! A deadline never changes, and neither does a closed incident. The list is bounded, and only closed incidents are
+//! dropped from it. Operators send the notifications themselves, and export evidence with `mintmark incident export`.
+
+use std::time::Duration;
+
+use mintmark_governance::role::Permission;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{ChangeIncident, CommandResult, OpenIncident};
+use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty, IncidentNote, Incidents};
+
+use crate::State;
+use crate::audit::actor_text;
+use crate::core::after_restore::AfterRestore;
+use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Maximum number of stored incidents.
+pub const INCIDENTS_MAX: usize = 200;
+/// Maximum number of notes per incident.
+pub const INCIDENT_NOTES_MAX: usize = 100;
+/// Maximum length of a description or note in bytes.
+pub const INCIDENT_TEXT_MAX: usize = 500;
+
+/// An obligation to report an incident.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NotificationDuty {
+    /// To the data protection authority, under article 33 of the GDPR.
+    Gdpr,
+    /// To the affected individuals and the department of health, under 45 CFR 164.404 and 408.
+    Hipaa,
+    /// To the Moroccan data protection authority. The law does not require this, so it is voluntary.
+    Cndp,
+    /// To customers, as required by contract.
+    Contract,
+}
+
+impl NotificationDuty {
+    /// All duties.
+    pub const ALL: [Self; 4] = [Self::Gdpr, Self::Hipaa, Self::Cndp, Self::Contract];
+
+    /// Returns the duty's name in commands, metrics and audit leaves.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Gdpr => "gdpr",
+            Self::Hipaa => "hipaa",
+            Self::Cndp => "cndp",
+            Self::Contract => "contract",
+        }
+    }
+
+    /// Returns the time allowed for the notification, if it is fixed.
+    #[must_use]
+    pub const fn notification_period(self) -> Option<Duration> {
+        match self {
+            Self::Gdpr | Self::Cndp => Some(Duration::from_hours(72)),
+            Self::Hipaa => Some(Duration::from_hours(60 * 24)),
+            Self::Contract => None,
+        }
+    }
+
+    /// Looks up a duty by name.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|duty| duty.name() == name)
+    }
+}
+
+/// All incidents, oldest first.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct IncidentList {
+    last_number: u64,
+    incidents: Vec<Incident>,
+}
+
+impl From<Option<Incidents>> for IncidentList {
+    fn from(wire: Option<Incidents>) -> Self {
+        let Incidents {
+            last_number,
+            incidents,
+        } = wire.unwrap_or_default();
+        Self {
+            last_number,
+            incidents,
+        }
+    }
+}
+
+impl IncidentList {
+    pub(crate) fn encode(&self) -> Option<Incidents> {
+        (self.last_number > 0).then(|| Incidents {
+            last_number: self.last_number,
+            incidents: self.incidents.clone(),
+        })
+    }
+
+    /// Drops the oldest closed incident if the list is full.
+    fn make_room(&mut self) -> Decision<()> {
+        if self.incidents.len() < INCIDENTS_MAX {
+            return Ok(());
+        }
+        let closed = self.incidents.iter().position(|one| one.closed_at_ms != 0);
+        let closed = closed.ok_or_else(|| CommandRefusal::incidents_full(INCIDENTS_MAX))?;
+        self.incidents.remove(closed);
+        Ok(())
+    }
+}
+
+impl State {
+    pub(crate) fn open_incident(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &OpenIncident,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_RELEASE_0_3)?;
+        let asked = body.incident.clone().unwrap_or_default();
+        check_text(&asked.text)?;
+        let latest = context.now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
+        if asked.aware_at_ms <= 0 || asked.aware_at_ms > latest.unix_millis() {
+            return Err(CommandRefusal::invalid(
+                "aware_at must be when somebody noticed the incident, and not in the future",
+            ));
+        }
+        let duties = checked_duties(&asked)?;
+        self.incidents.make_room()?;
+        let number = self.incidents.last_number.saturating_add(1);
+        self.incidents.last_number = number;
+        self.incidents.incidents.push(Incident {
+            number,
+            text: asked.text,
+            aware_at_ms: asked.aware_at_ms,
+            opened_at_ms: context.now.unix_millis(),
+            duties,
+            notes: Vec::new(),
+            closed_at_ms: 0,
+        });
+        let subject = incident_leaf_subject(number);
+        self.append_leaf(
+            context,
+            leaf_with_subject(context, "incident.open", subject),
+        );
+        Ok(CommandResult::default())
+    }
+
+    pub(crate) fn change_incident(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &ChangeIncident,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_RELEASE_0_3)?;
+        let number = body.number;
+        let mut all = self.incidents.incidents.iter_mut();
+        let incident = all.find(|one| one.number == number);
+        let incident = incident.ok_or_else(|| CommandRefusal::no_incident(number))?;
+        if incident.closed_at_ms != 0 {
+            return Err(CommandRefusal::incident_closed(number));
+        }
+        if body.note.is_empty() && body.done_duty.is_empty() && !body.close {
+            return Err(CommandRefusal::invalid("there is nothing to change"));
+        }
+        let now_ms = context.now.unix_millis();
+        if !body.note.is_empty() {
+            check_text(&body.note)?;
+            if incident.notes.len() >= INCIDENT_NOTES_MAX {
+                return Err(CommandRefusal::incident_notes_full(
+                    number,
+                    INCIDENT_NOTES_MAX,
+                ));
+            }
+        }
+        if !body.done_duty.is_empty() {
+            let mut duties = incident.duties.iter_mut();
+            let is_open =
+                |duty: &&mut IncidentDuty| duty.name == body.done_duty && duty.done_at_ms == 0;
+            let duty = duties.find(is_open);
+            let duty = duty.ok_or_else(|| CommandRefusal::no_open_duty(number, &body.done_duty))?;
+            duty.done_at_ms = now_ms;
+        }
+        if !body.note.is_empty() {
+            incident.notes.push(IncidentNote {
+                time_ms: now_ms,
+                by: actor_text(context.actor),
+                text: body.note.clone(),
+            });
+        }
+        let action = match (body.close, body.done_duty.is_empty()) {
+            (true, _) => "incident.close",
+            (false, false) => "incident.notify",
+            (false, true) => "incident.note",
+        };
+        if body.close {
+            incident.closed_at_ms = now_ms;
+        }
+        let leaf = Leaf {
+            reason: body.done_duty.clone(),
+            ..leaf_with_subject(context, action, incident_leaf_subject(number))
+        };
+        self.append_leaf(context, leaf);
+        Ok(CommandResult::default())
+    }
+}
+
+fn check_text(text: &str) -> Decision<()> {
+    if text.trim().is_empty() || text.len() > INCIDENT_TEXT_MAX || text.contains(char::is_control) {
+        let detail =
+            format!("a text of an incident is one line of at most {INCIDENT_TEXT_MAX} bytes");
+        return Err(CommandRefusal::invalid(detail));
+    }
+    Ok(())
+}
+
+/// Checks that each duty is known, appears once, and is due after the incident was noticed.
+fn checked_duties(incident: &Incident) -> Decision<Vec<IncidentDuty>> {
+    let mut duties: Vec<IncidentDuty> = Vec::new();
+    for asked in &incident.duties {
+        let is_new = duties.iter().all(|duty| duty.name != asked.name);
+        if NotificationDuty::from_name(&asked.name).is_none() || !is_new {
+            let names = NotificationDuty::ALL.map(NotificationDuty::name).join(", ");
+            return Err(CommandRefusal::invalid(format!(
+                "the duties are {names}, each once"
+            )));
+        }
+        if asked.due_at_ms <= incident.aware_at_ms {
+            return Err(CommandRefusal::invalid("a deadline must be after aware_at"));
+        }
+        duties.push(IncidentDuty {
+            done_at_ms: 0,
+            ..asked.clone()
+        });
+    }
+    Ok(duties)
+}
+
+pub(crate) fn incident_leaf_subject(number: u64) -> String {
+    format!("incident/{number}")
+}
+
+/// Read access to incidents.
+impl State {
+    /// Iterates over the stored incidents, oldest first.
+    pub fn incidents(&self) -> impl ExactSizeIterator<Item = &Incident> {
+        self.incidents.incidents.iter()
+    }
+
+    /// Returns the outstanding notifications of open incidents, as (incident number, duty, deadline).
+    pub fn pending_notification_duties(
+        &self,
+    ) -> impl Iterator<Item = (u64, NotificationDuty, Timestamp)> {
+        let open = self.incidents().filter(|one| one.closed_at_ms == 0);
+        open.flat_map(|incident| {
+            let duties = incident.duties.iter().filter(|duty| duty.done_at_ms == 0);
+            duties.filter_map(move |duty| {
+                let due = Timestamp::from_unix_millis(duty.due_at_ms);
+                Some((
+                    incident.number,
+                    NotificationDuty::from_name(&duty.name)?,
+                    due,
+                ))
+            })
+        })
+    }
+}
+
+impl ReplicatedCommand for OpenIncident {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_RELEASE_0_3,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "incident.open", String::new())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.open_incident(context, self)
+    }
+}
+
+impl ReplicatedCommand for ChangeIncident {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_RELEASE_0_3,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::RevokeAccess),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "incident.change",
+            incident_leaf_subject(self.number),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.change_incident(context, self)
+    }
+}

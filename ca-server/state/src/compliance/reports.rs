@@ -1,0 +1,63 @@
+//! Records the hashes of reports in the audit log, so that anyone can verify that a report is unmodified.
+//!
+//! The hash is in the leaf's subject, so the leaf alone is enough for that. The log does not vouch for a report's
+//! contents.
+
+use mintmark_governance::role::Permission;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
+
+use crate::State;
+use crate::core::after_restore::AfterRestore;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
+use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Maximum length of a report kind.
+const KIND_MAX: usize = 32;
+
+impl State {
+    pub(crate) fn record_report(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RecordReport,
+    ) -> Decision<CommandResult> {
+        self.check_format(FORMAT_RELEASE_0_3)?;
+        parse_sha256("sha256", &body.sha256)?;
+        let is_in_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+        if body.kind.is_empty() || body.kind.len() > KIND_MAX || !body.kind.chars().all(is_in_name)
+        {
+            return Err(CommandRefusal::invalid("kind must be a word such as soc2"));
+        }
+        let leaf = leaf_with_subject(context, "report.create", report_leaf_subject(body));
+        self.append_leaf(context, leaf);
+        Ok(CommandResult::default())
+    }
+}
+
+/// Returns the audit subject of a report, such as `report/soc2/HASH`.
+#[must_use]
+pub fn report_leaf_subject(report: &RecordReport) -> String {
+    format!("report/{}/{}", report.kind, hex::encode(&report.sha256))
+}
+
+impl ReplicatedCommand for RecordReport {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_RELEASE_0_3,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::InAnyScope(Permission::Read),
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "report.create", report_leaf_subject(self))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_report(context, self)
+    }
+}

@@ -1,0 +1,335 @@
+//! The description that every replicated command must have, and the list of all commands.
+//!
+//! Each command message implements [`ReplicatedCommand`] next to its rule. Neither the traits nor [`Rules`] have
+//! defaults, so a command that omits a guard does not compile. `docs/extending.md` shows how to add a command.
+
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::Permission;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::actor::Kind;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{Actor, Command, CommandResult, Refusal};
+
+use crate::State;
+use crate::core::after_restore::AfterRestore;
+use crate::core::apply_context::ApplyContext;
+use crate::core::format::{
+    FORMAT_FIRST, FORMAT_GRANTS, FORMAT_GUARDS, FORMAT_NEWEST, FORMAT_RELEASE_0_3,
+};
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// The command version that this build writes and understands.
+pub const COMMAND_VERSION: u32 = 1;
+
+/// A message that can be the body of a command in the log.
+pub(crate) trait ReplicatedCommand {
+    /// Returns the guards that apply before [`Self::apply`]. They may depend on the command's fields.
+    fn rules(&self) -> Rules<'_>;
+
+    /// Builds the audit event that names the command when it is refused as a whole, or is the action of a request.
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf;
+
+    /// Changes the state and appends the audit events. A refusal must leave the state unchanged.
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult>;
+}
+
+/// The guards of a command.
+pub(crate) struct Rules<'a> {
+    /// The first format in which all servers know the command and every field that it sets. An older server stops at
+    /// an unknown command, and diverges on an unknown field.
+    pub(crate) min_format: u32,
+    /// Who may send the command, in addition to the admin socket and operators with the `permission`.
+    pub(crate) senders: Vec<Sender<'a>>,
+    /// The permission that lets an operator send the command.
+    pub(crate) permission: Needs,
+    /// Whether approvals and the site policy can apply.
+    pub(crate) review: Review<'a>,
+    /// What a restore does if it loses the command.
+    pub(crate) after_restore: AfterRestore,
+}
+
+/// An actor that may send a command regardless of roles.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender<'a> {
+    /// A job on a member of the cluster.
+    Server,
+    /// A server that need not be a member, because the cluster has none yet.
+    FoundingServer,
+    /// An SVID with an unexpired `admin` entry.
+    Admin,
+    /// An `Admin`, but only before [`FORMAT_RELEASE_0_3`]. No API ever exposed these commands to admins.
+    FormerlyAdmin,
+    /// Any agent. The command's rule must authorize each item.
+    AnyAgent,
+    /// The agent with this SPIFFE ID.
+    Agent(&'a str),
+    /// The operator with this ID, even without a role.
+    Operator(&'a str),
+    /// A caller without an SVID. The command itself carries the proof.
+    Unauthenticated,
+}
+
+/// The permission that an operator needs to send a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    /// No role allows the command.
+    NoRole,
+    /// The permission in at least one scope. The command's rule checks the scope of each object.
+    InAnyScope(Permission),
+    /// The permission for the whole trust domain.
+    Everywhere(Permission),
+}
+
+impl Needs {
+    /// Checks that the roles allow this kind of command at all.
+    pub(crate) fn check(self, roles: &ScopedRoles) -> Decision<()> {
+        let is_allowed = match self {
+            Self::NoRole => {
+                return Err(CommandRefusal::new(
+                    Refusal::OutOfRole,
+                    "no role allows this",
+                ));
+            }
+            Self::InAnyScope(permission) => !roles.scopes_for(permission).is_nowhere(),
+            Self::Everywhere(permission) => roles.scopes_for(permission).is_everywhere(),
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        let detail = "the caller has no role that allows this";
+        Err(CommandRefusal::new(Refusal::OutOfRole, detail))
+    }
+}
+
+/// Whether approvals and the site policy can apply to a command.
+pub(crate) enum Review<'a> {
+    /// They never do. The command revokes a single party's access, grants nothing, or is not sent by operators.
+    Exempt,
+    /// They can, as the command's [`ReviewedCommand`] implementation specifies.
+    Required(&'a dyn ReviewedCommand),
+}
+
+/// A command that can need approval, or be denied by the site policy.
+pub(crate) trait ReviewedCommand {
+    /// Returns true if the command grants privileges or takes something away from the whole trust domain.
+    fn is_critical(&self, state: &State) -> bool;
+
+    /// Returns true if the site policy is evaluated for the command. A policy must not be able to block a revocation.
+    fn is_governed_by_policy(&self, state: &State) -> bool;
+
+    /// Returns true if the command may skip approval in an emergency, because it contains damage or keeps the service
+    /// running. It must not export the cluster's keys, or change who has authority for more than a day.
+    fn is_allowed_in_emergency(&self, now: Timestamp) -> bool;
+
+    /// Encodes the objects that approvers rely on. A pending request is void once these bytes change. Their hash is
+    /// stored, so a different encoding needs a new format.
+    fn affected_objects(&self, state: &State) -> Decision<Vec<u8>>;
+
+    /// Compares each affected object before and after the command, under the action and subject of its audit event.
+    /// The site policy, approvers and the audit log all get this. It is stored, so a different result needs a new format.
+    fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
+
+    /// Describes every field of the command to approvers. A request without a text cannot be approved.
+    fn approver_text(&self) -> Option<Vec<String>>;
+}
+
+macro_rules! commands {
+    ($($name:ident,)*) => {
+        /// Returns the description of a command.
+        pub(crate) fn described(body: &Body) -> &dyn ReplicatedCommand {
+            match body {
+                $(Body::$name(command) => command,)*
+            }
+        }
+
+        /// Returns the name of a command's message.
+        #[must_use]
+        pub const fn command_name(body: &Body) -> &'static str {
+            match body {
+                $(Body::$name(_) => stringify!($name),)*
+            }
+        }
+
+        /// Returns one command of each kind, with no fields set.
+        #[must_use]
+        pub fn every_command() -> Vec<Body> {
+            vec![$(Body::$name(Default::default()),)*]
+        }
+    };
+}
+
+// One group for each module that describes commands.
+commands! {
+    AttestNode, RecordResume, BanAgent, EvictAgent, AcknowledgeBundle,
+    CreateApiKey, RotateApiKey, RevokeApiKey,
+    ChangeApprovalRule, OpenRequest, ApproveAction, DenyAction, AllowOnce, AddAuthenticator,
+    WithdrawAuthenticator, ChangePolicy,
+    PrepareAuthority, ProveAuthority, PublishAuthority, ActivateAuthority, RetireAuthority,
+    TaintAuthority, RevokeAuthority,
+    SignCheckpoint,
+    ReplaceDataKey, ResealVaultRecords, DropDataKeys,
+    CreateDelegation, EndDelegation,
+    RecordDenial,
+    RecordFindings, WithholdAccess,
+    CreateEntries, UpdateEntries, DeleteEntries,
+    BeginEpoch, HoldIssuing, AdoptAgent, NoteBackup,
+    PutFederation, RemoveFederation, RecordBundleFetch, RecordBundlePoll,
+    AppendAuthorities,
+    RaiseFormat,
+    PutGrant, EndGrant, ConfirmGrant, EnableGovernance,
+    OpenIncident, ChangeIncident,
+    IssueBatch,
+    CreateJoinToken, RevokeJoinToken,
+    AdoptAuthorities,
+    PutOperator, SetOperatorState,
+    PruneExpired,
+    ReplaceAuthorities, ControlReplacement,
+    RecordReport,
+    CreateSecret, UpdateSecret, DeleteSecret, ChangeSecretAccess, ReleaseSecret,
+    AdmitServer, RemoveServer, ForgetServer, RecordSvidPrefix,
+    EndSession, EraseOperatorName, RecordSocketUse,
+    InitializeCluster, ChangeSettings,
+    PutTokenIssuer, RemoveTokenIssuer, ExchangeToken,
+    ReplaceTrustDomainKey, ConfirmTrustDomainKey,
+    WrapDataKey, PutVaultRecord,
+    ChangeWitnesses, RecordCosignatures,
+}
+
+/// Returns the part of a command's description that approvals and the site policy use, unless it is exempt.
+pub(crate) fn reviewed(body: &Body) -> Option<&dyn ReviewedCommand> {
+    match described(body).rules().review {
+        Review::Exempt => None,
+        Review::Required(command) => Some(command),
+    }
+}
+
+/// Returns true if this build understands the command. A server must stop at an unknown command, because other servers
+/// may apply it.
+#[must_use]
+pub fn is_known_command(command: &Command) -> bool {
+    let is_known = match &command.body {
+        Some(Body::RaiseFormat(body)) => body.format <= FORMAT_NEWEST,
+        body => body.is_some(),
+    };
+    command.version == COMMAND_VERSION && is_known
+}
+
+/// Returns the first format in which this actor's command may be written to the log.
+#[must_use]
+pub fn min_format(actor: &Actor, body: &Body) -> u32 {
+    described(body).rules().min_format.max(actor_format(actor))
+}
+
+/// Returns the first format that has the actor's kind and every field that it sets.
+fn actor_format(actor: &Actor) -> u32 {
+    // Every field is named, so that a new one does not compile until it has a format.
+    let Actor {
+        kind: _,
+        spiffe_id: _,
+        node_id: _,
+        key_sha256: _,
+        approved_request,
+        policy_revision,
+        policy_approvals,
+        allowed_action,
+        source,
+        allow_roles,
+    } = actor;
+    if !allowed_action.is_empty() || *source != 0 || *allow_roles {
+        return FORMAT_GUARDS;
+    }
+    if !approved_request.is_empty() || *policy_revision != 0 || *policy_approvals != 0 {
+        return FORMAT_RELEASE_0_3;
+    }
+    match actor.kind() {
+        Kind::Operator => FORMAT_GRANTS,
+        Kind::Unspecified
+        | Kind::Local
+        | Kind::Admin
+        | Kind::Agent
+        | Kind::Server
+        | Kind::Nobody => FORMAT_FIRST,
+    }
+}
+
+/// Returns the permission that an operator needs to send this command.
+#[must_use]
+pub fn required_permission(body: &Body) -> Needs {
+    described(body).rules().permission
+}
+
+/// Returns true if an SVID with an `admin` entry may send this command.
+#[must_use]
+pub fn accepts_admin_svid(body: &Body) -> bool {
+    described(body).rules().senders.contains(&Sender::Admin)
+}
+
+/// Returns what a restore does if it loses this command.
+#[must_use]
+pub fn after_restore(body: &Body) -> AfterRestore {
+    described(body).rules().after_restore
+}
+
+impl State {
+    /// Checks that the actor may send this kind of command, and that the cluster's format allows it.
+    pub(crate) fn check_rules(&self, context: &ApplyContext<'_>, body: &Body) -> Decision<()> {
+        let rules = described(body).rules();
+        // Logs of earlier formats can hold premature commands, which must be refused as they were then. The rules of
+        // those commands check the format themselves.
+        let min_format = rules.min_format.max(actor_format(context.actor));
+        if min_format >= FORMAT_GUARDS {
+            self.check_format(min_format)?;
+        }
+        if self.needs_approval(context.actor, body) {
+            return match context.approval {
+                Some(_) => Ok(()),
+                None => Err(CommandRefusal::approval_needed()),
+            };
+        }
+        let mut senders = rules.senders.iter();
+        if senders.any(|sender| self.is_sender(context, *sender)) {
+            return Ok(());
+        }
+        match context.actor.kind() {
+            Kind::Local => Ok(()),
+            Kind::Operator => rules.permission.check(&context.roles),
+            _ => {
+                let detail = "the caller may not do this";
+                Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
+            }
+        }
+    }
+
+    fn is_sender(&self, context: &ApplyContext<'_>, sender: Sender<'_>) -> bool {
+        let actor = context.actor;
+        let is = |kind| actor.kind() == kind;
+        let is_admin = || is(Kind::Admin) && self.is_admin(context.now, &actor.spiffe_id);
+        match sender {
+            Sender::Server => is(Kind::Server) && self.server(actor.node_id).is_some(),
+            Sender::FoundingServer => is(Kind::Server),
+            Sender::Admin => is_admin(),
+            Sender::FormerlyAdmin => self.format_version() < FORMAT_RELEASE_0_3 && is_admin(),
+            Sender::AnyAgent => is(Kind::Agent),
+            Sender::Agent(id) => is(Kind::Agent) && actor.spiffe_id == id,
+            Sender::Operator(id) => {
+                let own = SpiffeId::parse(&actor.spiffe_id)
+                    .ok()
+                    .and_then(|id| id.operator());
+                is(Kind::Operator) && own.is_some_and(|own| own.to_string() == id)
+            }
+            Sender::Unauthenticated => is(Kind::Nobody),
+        }
+    }
+
+    /// Returns true if an unexpired admin entry exists for this identity.
+    pub(crate) fn is_admin(&self, now: Timestamp, id: &str) -> bool {
+        let Ok(id) = SpiffeId::parse(id) else {
+            return false;
+        };
+        self.entries
+            .with_spiffe_id(&id)
+            .any(|entry| entry.admin && entry.is_live(now))
+    }
+}

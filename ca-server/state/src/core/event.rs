@@ -1,0 +1,169 @@
+//! What changed, in the order in which it changed.
+//!
+//! Responsible for: [`Event`], [`StatePosition`], and the bounded memory of recent
+//! events from which streams resume.
+//! Always holds: positions of remembered events never fall; a reader either
+//! gets every event after its position or is told that some are gone.
+//! Not here: delivering events (`fanout`), and what they mean to an agent.
+
+use std::collections::VecDeque;
+
+use mintmark_identity::entry::EntryId;
+use mintmark_identity::selector::Selectors;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::trust_domain::TrustDomain;
+
+/// How many events are remembered. An agent that was away for longer gets everything again, which costs about as
+/// much.
+pub const EVENTS_MAX: usize = 16_384;
+
+/// Bits of a position's sequence below the epoch, as in the sequence of a bundle.
+const INDEX_BITS: u32 = 40;
+
+/// A point in the history of the replicated state; compared epoch first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct StatePosition {
+    /// Rises at each restore.
+    pub epoch: u64,
+    /// Number of the command in the log; blank and membership entries have none.
+    pub index: u64,
+}
+
+impl StatePosition {
+    /// The same as one number, for storage. It rises as positions do.
+    #[must_use]
+    pub fn to_sequence_number(self) -> u64 {
+        (self.epoch << INDEX_BITS).saturating_add(self.index)
+    }
+}
+
+/// A change of the replicated state that somebody may have to act on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Event {
+    /// The cluster was initialised.
+    Initialized,
+    /// An entry was made or changed.
+    EntryChanged(EntryId),
+    /// An entry is no longer what or where it was: a denial. With a change of
+    /// parent, identity or selectors it comes before the `EntryChanged`.
+    EntryRemoved {
+        /// Id of the entry.
+        id: EntryId,
+        /// Its parent until now.
+        parent: SpiffeId,
+        /// Its identity until now.
+        spiffe_id: SpiffeId,
+        /// Its selectors until now; with the servers' ID as parent they say
+        /// which nodes the alias covered.
+        selectors: Selectors,
+    },
+    /// The trust bundle has another content and a higher sequence.
+    BundleChanged,
+    /// An agent attested, attested again or resumed.
+    AgentChanged(SpiffeId),
+    /// An agent was banned: a denial.
+    AgentBanned(SpiffeId),
+    /// An agent was evicted: a denial.
+    AgentRemoved(SpiffeId),
+    /// An authority went to another state.
+    AuthorityChanged {
+        /// Id of the authority.
+        id: String,
+    },
+    /// An authority was tainted: a denial, SVIDs under it are to be replaced.
+    AuthorityTainted {
+        /// Id of the authority.
+        id: String,
+    },
+    /// A server was admitted, changed or removed.
+    ServersChanged,
+    /// A sealed record or a wrapped data key changed.
+    VaultChanged,
+    /// Cluster settings changed.
+    SettingsChanged,
+    /// A checkpoint of the audit log was accepted.
+    CheckpointSigned,
+    /// Another trust domain has another bundle, or none any more.
+    FederatedBundleChanged(TrustDomain),
+    /// Something other than an entry or an agent changed which identities lead to a role, such as a grant.
+    PrivilegesChanged,
+}
+
+/// Events after the asked position are no longer all remembered: send everything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("events since that position are no longer remembered")]
+pub struct EventsDropped;
+
+/// A bounded history. Items are numbered consecutively.
+#[derive(Debug, Clone)]
+pub(crate) struct History<T> {
+    items: VecDeque<(StatePosition, T)>,
+    /// Number of the oldest item.
+    first_number: u64,
+    /// Everything after this position is remembered.
+    complete_after: StatePosition,
+}
+
+impl<T> Default for History<T> {
+    fn default() -> Self {
+        Self::starting_at(StatePosition::default())
+    }
+}
+
+impl<T> History<T> {
+    pub(crate) fn starting_at(complete_after: StatePosition) -> Self {
+        Self {
+            items: VecDeque::new(),
+            first_number: 0,
+            complete_after,
+        }
+    }
+
+    /// Appends an item. Returns the oldest one and its number, if it had to be dropped.
+    pub(crate) fn push(&mut self, position: StatePosition, item: T) -> Option<(u64, T)> {
+        let mut dropped = None;
+        if self.items.len() >= EVENTS_MAX
+            && let Some((gone, item)) = self.items.pop_front()
+        {
+            self.complete_after = gone;
+            dropped = Some((self.first_number, item));
+            self.first_number = self.first_number.saturating_add(1);
+        }
+        self.items.push_back((position, item));
+        dropped
+    }
+
+    pub(crate) fn get(&self, number: u64) -> Option<&T> {
+        let offset = usize::try_from(number.checked_sub(self.first_number)?).ok()?;
+        self.items.get(offset).map(|(_, item)| item)
+    }
+
+    /// The last item that was pushed at or before `position`, if it is still remembered.
+    pub(crate) fn last_until(&self, position: StatePosition) -> Option<&T> {
+        let count = self.items.partition_point(|(at, _)| *at <= position);
+        self.items.get(count.checked_sub(1)?).map(|(_, item)| item)
+    }
+
+    pub(crate) fn next_number(&self) -> u64 {
+        self.first_number.saturating_add(self.items.len() as u64)
+    }
+
+    pub(crate) fn first_number_after(&self, after: StatePosition) -> Result<u64, EventsDropped> {
+        let later = self.since(after)?.len() as u64;
+        Ok(self.next_number().saturating_sub(later))
+    }
+
+    pub(crate) fn since(
+        &self,
+        after: StatePosition,
+    ) -> Result<impl ExactSizeIterator<Item = &(StatePosition, T)>, EventsDropped> {
+        if after.epoch != self.complete_after.epoch || after < self.complete_after {
+            return Err(EventsDropped);
+        }
+        let first = self
+            .items
+            .partition_point(|(position, _)| *position <= after);
+        Ok(self.items.range(first..))
+    }
+}

@@ -1,0 +1,118 @@
+//! Which format the cluster writes and decides by.
+//!
+//! Responsible for: the format that all servers keep to, and raising it.
+//! Always holds: it only rises.
+//! Not here: what each format adds (`format`).
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, RaiseFormat};
+
+use crate::State;
+use crate::audit::changes::{Fields, created};
+use crate::core::after_restore::AfterRestore;
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
+use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
+
+impl State {
+    /// The format that the cluster keeps to.
+    #[must_use]
+    pub fn format_version(&self) -> u32 {
+        self.cluster
+            .as_ref()
+            .map_or(FORMAT_FIRST, |cluster| cluster.format)
+    }
+
+    /// Refuses what the cluster's format does not know yet.
+    pub(crate) fn check_format(&self, min_format: u32) -> Decision<()> {
+        if self.format_version() >= min_format {
+            return Ok(());
+        }
+        Err(CommandRefusal::needs_format(
+            self.format_version(),
+            min_format,
+        ))
+    }
+
+    pub(crate) fn raise_format(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RaiseFormat,
+    ) -> Decision<CommandResult> {
+        let cluster = self.cluster.as_mut().ok_or_else(not_initialized_refusal)?;
+        if body.format <= cluster.format {
+            return Err(CommandRefusal::has_format(cluster.format));
+        }
+        let before = std::mem::replace(&mut cluster.format, body.format);
+        if before < FORMAT_PENDING_AGENTS && body.format >= FORMAT_PENDING_AGENTS {
+            self.hide_all_join_tokens(context);
+        }
+        if before < FORMAT_RELEASE_0_3 && body.format >= FORMAT_RELEASE_0_3 {
+            self.start_recording_evictions(context.now);
+            self.announce_cluster_trust(context);
+            self.detection.next_leaf = self.audit.frontier.size();
+        }
+        if before < FORMAT_GUARDS && body.format >= FORMAT_GUARDS {
+            self.bind_delegations_to_entries(context.now);
+        }
+        let subject = format!("format/{}", body.format);
+        self.append_leaf(
+            context,
+            leaf_with_subject(context, "cluster.format", subject),
+        );
+        Ok(CommandResult::default())
+    }
+}
+
+impl ReplicatedCommand for RaiseFormat {
+    fn rules(&self) -> Rules<'_> {
+        // `ca_server::cluster::format` checks that every server understands the new format.
+        Rules {
+            min_format: FORMAT_FIRST,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Required(self),
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "cluster.format", format!("format/{}", self.format))
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.raise_format(context, self)
+    }
+}
+
+impl ReviewedCommand for RaiseFormat {
+    fn is_critical(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_governed_by_policy(&self, _: &State) -> bool {
+        true
+    }
+
+    fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
+        false
+    }
+
+    fn affected_objects(&self, _: &State) -> Decision<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
+        let subject = format!("format/{}", self.format);
+        vec![created("cluster.format", subject, Fields::default())]
+    }
+
+    fn approver_text(&self) -> Option<Vec<String>> {
+        Some(vec![format!(
+            "finish the upgrade to format {}: older servers cannot run any more",
+            self.format
+        )])
+    }
+}

@@ -1,0 +1,61 @@
+//! Predicts whether the state would refuse a command, without proposing it.
+//!
+//! The checks are those of `apply()`, but they change nothing and append no leaf. The local state may lag, so a refusal
+//! is final only after a read index. `ca_server::request::denials` counts these refusals.
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult};
+
+use crate::State;
+use crate::agents::join_tokens::join_token_hash;
+use crate::core::refusals::expand_refusal_reasons;
+
+impl State {
+    /// Returns the result that `apply()` would currently give for a command that an untrusted caller can trigger. Other
+    /// commands pass unchecked and go through the log, which records each refusal.
+    #[must_use]
+    pub fn precheck_command(&self, actor: &Actor, body: &Body, now: Timestamp) -> CommandResult {
+        let is_looked_at = match actor.kind() {
+            ActorKind::Nobody => true,
+            // An agent's workloads can request any secret.
+            ActorKind::Agent => matches!(body, Body::ReleaseSecret(_)),
+            _ => false,
+        };
+        if !is_looked_at {
+            return CommandResult::default();
+        }
+        let now = now.max(self.now);
+        let checked = match body {
+            Body::AttestNode(body) => self.check_attestation(body, now).map(drop),
+            Body::RecordResume(body) => self.check_resume(body, now).map(drop),
+            Body::AdmitServer(body) => self.check_admission(actor.kind(), body, now).map(drop),
+            Body::PutOperator(body) => self.check_sign_in(body, now).map(drop),
+            Body::ExchangeToken(body) => self.check_token_exchange(body, now).map(drop),
+            Body::ReleaseSecret(body) => self.check_secret_release(actor, body, now).map(drop),
+            Body::ApproveAction(body) => self.check_approval(actor, body, now).map(drop),
+            _ => Ok(()),
+        };
+        let mut result = match checked {
+            Ok(()) => CommandResult::default(),
+            Err(refused) => refused.into_command_result(),
+        };
+        expand_refusal_reasons(&mut result, self.format_version());
+        result
+    }
+
+    /// Returns true if the agent's path ends in an unused join token, in which case it must not appear in a command.
+    #[must_use]
+    pub fn has_unused_token_in_path(&self, agent: &SpiffeId, now: Timestamp) -> bool {
+        if self.nodes.get(agent).is_some() {
+            return false;
+        }
+        let token = join_token_hash(agent).and_then(|hash| self.tokens.get(&hash));
+        token.is_some_and(|token| {
+            token.consumed_by_spki_sha256.is_empty()
+                && token.expires_at_ms > now.max(self.now).unix_millis()
+        })
+    }
+}

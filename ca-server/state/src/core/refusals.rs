@@ -1,0 +1,520 @@
+//! The reasons why a command or one of its items is refused, and their messages.
+//!
+//! From [`FORMAT_RELEASE_0_3`] on, the state stores a reason number instead of the message, so servers with different
+//! wording still have equal states. Every refusal has a stable code and contains no secrets.
+
+use std::time::Duration;
+
+use mintmark_identity::validity::DurationText;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, ItemResult, Reason, Refusal};
+
+use crate::core::format::FORMAT_RELEASE_0_3;
+
+/// The refusal of a command or an item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CommandRefusal {
+    pub(crate) code: Refusal,
+    /// The numbered reason that the state stores.
+    pub(crate) reason: Option<Reason>,
+    /// The message, if there is no numbered reason.
+    pub(crate) detail: String,
+    /// For a refused activation, the parties that have not acknowledged the bundle.
+    pub(crate) missing_acknowledgements: Vec<String>,
+}
+
+/// Outcome of a decision.
+pub(crate) type Decision<T> = Result<T, CommandRefusal>;
+
+/// Generates a [`CommandRefusal`] constructor from each line: the stored number, the code, the name with its fields,
+/// and the message.
+macro_rules! refusals {
+    ($($number:literal $refusal:ident $name:ident($($field:ident),*)
+        $frozen:literal $(, $argument:expr)* $(=> $shown:literal)?;)*) => {
+        impl CommandRefusal {
+            $(pub(crate) fn $name($($field: impl ToString),*) -> Self {
+                Self {
+                    reason: Some(Reason {
+                        number: $number,
+                        fields: vec![$($field.to_string()),*],
+                    }),
+                    ..Self::new(Refusal::$refusal, "")
+                }
+            })*
+        }
+
+        /// Formats the message for a reason.
+        fn sentence(reason: &Reason, format: u32) -> Option<String> {
+            match reason.number {
+                $($number => {
+                    let [$($field),*] = reason.fields.as_slice() else {
+                        return None;
+                    };
+                    $(if format >= FORMAT_RELEASE_0_3 {
+                        return Some(format!($shown));
+                    })?
+                    Some(format!($frozen $(, $argument)*))
+                })*
+                _ => None,
+            }
+        }
+
+        #[cfg(test)]
+        const FROZEN: &[(u32, &str, &str)] = &[$(($number, stringify!($refusal), $frozen)),*];
+    };
+}
+
+// These messages are frozen: formats up to 4 store them in the state, and 0.2 servers use the same text. To reword one,
+// add the new wording after `=>`. Refusals numbered 200 and above can be reworded in place.
+//
+// The number and the fields are stored in the state, so changing which number a refusal gets requires a new format. A
+// field is a value, such as an ID or a number, never a phrase.
+refusals! {
+    // Any command.
+    3 Format needs_format(present, least)
+        "this needs format {least}, and the cluster has format {present} until its upgrade is finished";
+    4 Conflict has_format(format) "the cluster has format {format} already";
+    5 AlreadyExists cluster_exists() "the cluster exists already";
+
+    // Entries.
+    10 AlreadyExists entry_exists(id) "entry {id} is already there" => "entry {id} exists already";
+    11 AlreadyExists same_entry(id) "entry {id} already says the same"
+        => "entry {id} has the same SPIFFE ID, parent and selectors";
+    12 NotFound no_entry(id) "there is no entry {id}";
+    13 NotFound no_such_entry() "there is no such entry";
+    14 Stale entry_changed(id, revision, expected) "entry {id} is at revision {revision}, not {expected}";
+    15 Limit too_many_entries(count, most) "{count} entries in one command; at most {most} are allowed";
+    16 Invalid reserved_for_operators(id)
+        "SPIFFE ID {id} is reserved: /mintmark and all below it belong to operators";
+
+    // Roles and scopes.
+    22 OutOfRole outside_scope(id, parent)
+        "this needs role tenant in a scope that holds both {id} and its parent {parent}";
+    23 OutOfRole trial_outside_scope(id, parent)
+        "this needs role tenant or developer in a scope that holds both {id} and its parent {parent}";
+    24 OutOfRole alias_outside_scope(id) "this needs role tenant in a scope that holds {id}";
+    25 OutOfRole token_without_alias()
+        "a token needs a SPIFFE ID in the caller's scope, which its node will have";
+    26 OutOfRole awaited_token() "entries wait for the agent of this token, so only role admin can make it";
+    27 OutOfRole dns_names() "only role admin gives DNS names, which lie in no scope";
+    28 OutOfRole marked_entry()
+        "only role admin makes, changes and deletes entries marked admin or downstream";
+    29 OutOfRole leads_to_power(id)
+        "{id} leads to an identity with a role or a mark, so only role admin can give it";
+    30 Limit only_admin_adds_entries(limit) "there are {limit} entries, and only role admin makes more";
+
+    // Grants, operators and API keys.
+    40 Conflict governance_enabled() "governance is enabled already";
+    41 NotGoverned not_governed() "there are no roles yet; run `mintmark governance enable` on a server";
+    42 Limit grants_full(limit) "{limit} grants exist already";
+    43 NotFound no_grant(id) "there is no grant {id}";
+    44 LastAdmin last_admin()
+        "no other grant of role admin lasts as long; only a server's private socket can end or shorten this one";
+    45 Suspended operator_suspended() "this operator is suspended; an admin can end that";
+    46 Conflict entry_has_operator_id(id) "an entry gives {id} already";
+    47 OutOfRole no_grant_matches() "no grant is for what this sign-in shows; an admin can make one"
+        => "no grant matches this sign-in; ask an admin for one";
+    48 Conflict person_is_operator() "this person is another operator already";
+    49 Limit operators_full(limit) "{limit} operators exist already";
+    50 NotFound no_operator(id) "there is no operator {id}";
+    51 NotFound no_operator_name(id) "there is no name of operator {id}"
+        => "the name of operator {id} is not stored";
+    52 SignedOut signed_out() "this operator is not signed in any more";
+    53 AlreadyExists id_taken() "somebody has this id already";
+    54 Limit api_keys_full(limit) "{limit} API keys exist already";
+    55 NotFound no_api_key(id) "there is no API key {id}";
+    56 KeyUnknown api_key_unknown() "the API key does not exist, has ended or was revoked";
+    57 Invalid api_key_life() "key must end after now, and within 90 days";
+    58 Conflict api_key_has_two_secrets(until)
+        "two secrets of this key are good; the older one ends at {until}";
+
+    // Agents and join tokens.
+    60 NotFound no_agent(agent) "there is no agent {agent}";
+    61 Banned agent_banned(agent) "{agent} is banned";
+    62 AgentNotAttested agent_not_attested(agent) "{agent} is not attested";
+    63 AlreadyExists agent_attested_once(agent) "{agent} is attested already, and its method works once";
+    64 NotAuthorized not_the_last_key(agent) "the key is not the last one that {agent} had";
+    65 NotAuthorized agent_silent(agent) "{agent} was silent for more than 30 days and must attest anew";
+    66 Limit too_many_acknowledgements(most) "more than {most} acknowledgements";
+    67 Limit too_many_selectors(most) "more than {most} selectors";
+    68 AlreadyExists token_exists() "the token exists already";
+    69 Limit tokens_full(limit) "{limit} join tokens exist already";
+    70 Limit own_tokens_full(limit) "this operator has {limit} unused join tokens already";
+    71 TokenUnknown token_unknown() "the join token does not exist, has expired or was withdrawn";
+    72 TokenUsed token_used() "the join token was consumed by another key";
+    73 TokenUnknown token_for_server() "the token admits a server";
+    74 TokenUnknown token_for_agent() "the token admits an agent";
+    75 TokenUnknown server_without_token() "a server joins with a token";
+
+    // Servers.
+    80 NotFound no_server(id) "there is no server {id}";
+    81 AlreadyExists server_exists(id) "server {id} has this key or store";
+    82 Conflict other_key_or_store() "the server has another key or store";
+    83 Limit servers_full(limit) "the cluster has {limit} servers already";
+    84 Conflict server_leaving(id) "server {id} is being removed already";
+    85 Conflict last_server() "the last server cannot be removed";
+    86 Conflict server_not_removed(id) "nobody removed server {id}" => "server {id} has not been removed";
+    87 KeyChange no_server_joins_now() "the trust-domain key is being replaced: wait a moment";
+    88 Conflict key_change_not_due() "the trust-domain key is not to be replaced now";
+    89 NotAuthorized only_for_itself() "a server speaks for itself";
+
+    // Authorities.
+    100 NotFound no_authority() "there is no such authority";
+    101 AlreadyExists authority_exists(id) "authority {id} has this id or key";
+    102 Conflict authority_on_its_way(id) "authority {id} is being prepared already";
+    103 Conflict other_kind_of_key() "the post-quantum setting asks for another kind of key";
+    104 Conflict no_upstream_yet() "the cluster's format has no authorities below others yet";
+    105 Clock authority_not_valid_now() "the authority is not valid now";
+    106 Conflict no_cold_start() "an authority of this kind is active: no cold start";
+    107 Conflict authority_is_over() "nothing will be signed with this authority any more";
+    108 Conflict authority_has_valid_svids(until) "an SVID of this authority is valid until {until}";
+    109 Conflict wrong_state(id, state, wish) "authority {id} is {state} and cannot be {wish}";
+    110 Conflict tainted_in_wrong_state(id, state, wish)
+        "authority {id} is {state} and tainted and cannot be {wish}";
+    111 AuthorityNotTainted not_tainted(id, state)
+        "authority {id} is {state} and cannot be revoked before it is tainted";
+    112 AuthorityInUse authority_in_use(id, state)
+        "authority {id} is {state} and tainted and cannot be revoked before another one of its kind is active";
+    113 Authority tainted_or_expired(id) "authority {id} is tainted or expired";
+    114 Conflict activated_too_early() "more than one sixth of the active authority's life remains";
+    115 NotAuthorized only_operators_override() "only an operator may override";
+    116 ReplacementRuns replacement_runs(kinds)
+        "the {} authorities are being replaced already", kinds.replace(',', " and ");
+    117 NoReplacement no_replacement() "no replacement of authorities is under way";
+    118 Conflict no_authority_missing() "no authority of these is missing here";
+
+    // The vault.
+    130 Conflict newer_data_key() "the server has a newer data key";
+    131 Conflict sealed_under_newer_key() "the record is sealed under a newer data key already";
+    132 Limit vault_full(limit) "the vault has {limit} records already";
+    133 Conflict old_data_key_in_use() "the data key before the present one is still in use";
+    134 Conflict data_key_needed() "a record still needs the data key";
+    135 Limit too_many_records(most) "more than {most} records in one command";
+
+    // After a restore.
+    140 Conflict wrong_epoch(next, asked) "the next epoch is {next}, not {asked}";
+    141 Limit too_many_denied_agents(most) "more than {most} denied agents";
+    142 Conflict svid_known() "the state knows this SVID";
+    143 Conflict lost_svid_expired() "the SVID has expired, so the state may have known it";
+    144 NotAuthorized nothing_lost() "no part of the past is missing here";
+    145 NotAuthorized restored_long_ago() "the restore was more than 30 days ago";
+    146 NotAuthorized svid_of_known_time() "the SVID is not from the time that is lost";
+    147 NotAuthorized agent_denied() "the agent was denied, or has another SVID";
+    148 NotAuthorized newer_svid_known() "a newer SVID of the agent is known";
+    149 NotAuthorized lost_svid_too_old() "the SVID is more than 30 days old, and the agent must attest anew";
+    150 NotAuthorized perhaps_evicted() "the agent may have been evicted, and must attest anew";
+    151 NotAuthorized evicted_since() "the agent was evicted after it got this SVID";
+
+    // Witnesses.
+    160 Conflict strict_without_quorum()
+        "no quorum has cosigned the log by this policy lately, so `strict` would stop the cluster; begin with `observe`";
+    161 Unwitnessed unwitnessed(seconds)
+        "too few witnesses have cosigned the audit log for {}, so no identity is given until they do",
+        duration(seconds);
+    162 Unwitnessed unwitnessed_and_new(seconds)
+        "too few witnesses have cosigned the audit log for {}, so no new identity is given until they do",
+        duration(seconds);
+
+    // Requests for critical actions.
+    300 ApprovalNeeded approval_needed() "somebody else has to approve this first";
+    301 Conflict approvals_off()
+        "no action needs an approval here; an admin can change that with `mintmark governance approvals`";
+    302 NotFound no_request(id) "there is no request {id}";
+    303 Conflict request_ended(id) "request {id} has ended: see `mintmark request show {id}`";
+    304 Conflict request_id_taken(id) "request {id} asks for something else";
+    305 Conflict other_action(id) "request {id} allows something else";
+    306 Limit requests_full(limit) "{limit} requests are open already";
+    307 Limit own_requests_full(limit) "{limit} of your requests are open already; withdraw some";
+    308 Limit action_too_large(limit)
+        "an action that needs an approval can have {limit} bytes; divide it into several";
+    309 OutOfRole not_for_requester()
+        "it takes the role admin to ask for this critical action. An entry or a join token is critical if its SPIFFE ID leads \
+         to a role, a mark or a person's delegation";
+    310 OutOfRole own_request() "you asked for this yourself, so somebody else has to approve it";
+    311 OutOfRole no_role_to_approve()
+        "only people approve who had the role admin or security before the request was made";
+    312 OutOfRole only_admins_approve() "only people approve this who had the role admin before the request was made";
+    313 OutOfRole only_people_approve()
+        "only people who sign in at the identity provider do this, not tools, and not the private socket";
+    314 Conflict approved_already() "you have approved this already";
+    315 SignInTooOld sign_in_too_old() "this needs a sign-in of the last ten minutes";
+    316 NotAuthorized wrong_signature() "the signature is not one of this sign-in's key for this action; a client older than the servers must be upgraded";
+    317 OutOfRole emergencies_forbidden() "this has to be approved also in an emergency; only a server's private socket does it at once";
+    318 OutOfRole not_for_emergencies()
+        "an emergency cannot do this: it hands out keys, or changes for good who decides. A server's private socket can";
+    319 AuthenticatorNeeded authenticator_needed()
+        "the key of a sign-in approves nothing here: open the request's page, and approve with an authenticator";
+    320 NotAuthorized authenticator_unknown()
+        "no operator has this authenticator, or it was withdrawn; `mintmark authenticator add --name NAME` adds another one";
+    321 NotAuthorized wrong_assertion()
+        "the authenticator has signed something else, or on another page, or without asking for a PIN, a finger or a face";
+    322 AlreadyExists authenticator_known(id)
+        "authenticator {id} was added already; one that was withdrawn cannot come back";
+    323 Limit authenticators_full(limit) "you have {limit} authenticators, or the cluster has too many; withdraw one";
+    324 NotFound no_authenticator(id) "there is no authenticator {id}";
+    325 Conflict authenticator_withdrawn(id) "authenticator {id} was withdrawn already";
+    326 Invalid no_approval_page()
+        "authenticators need a page: name it with `mintmark governance approvals --page URL`";
+    327 Stale policy_changed() "the policy was changed in this moment; repeat the command";
+    328 Limit policy_too_long(limit) "a policy can have {limit} bytes";
+    329 Limit changes_too_large(limit)
+        "approvers would have to read more than {limit} bytes; change fewer entries at once";
+    330 Conflict emergencies_unconfirmed(count)
+        "with another identity provider, users could confirm their own emergency actions, and {count} are unconfirmed; have them confirmed, and repeat the command";
+
+    // Incidents and detections.
+    260 Limit incidents_full(limit) "{limit} incidents are open; close one first";
+    261 NotFound no_incident(number) "there is no incident {number}";
+    262 Conflict incident_closed(number) "incident {number} is closed";
+    263 Limit incident_notes_full(number, limit) "incident {number} has {limit} notes already; open another one";
+    264 Conflict no_open_duty(number, duty) "incident {number} has no duty {duty} that is still to be done";
+    265 Suspended operator_withheld(until)
+        "a detection rule keeps this operator out until {until}; an admin can end that with `mintmark operator resume`";
+    266 Limit withheld_often(limit) "rules have withdrawn access {limit} times within an hour; the rest is for people";
+    267 Conflict grant_over(id) "grant {id} has ended; create it again";
+
+    // Tokens for external services, and external token issuers.
+    230 Conflict published_too_lately(until)
+        "services outside can read this key only since a short time; it may sign from {until} on";
+    231 NotFound no_token_issuer(name)
+        "there is no issuer {name}; an admin adds one with `mintmark issuer add`";
+    232 AlreadyExists token_issuer_exists(name)
+        "issuer {name} exists already; `mintmark issuer add --replace` changes it";
+    233 AlreadyExists issuer_url_taken(name) "issuer {name} has this URL already";
+    234 Limit token_issuers_full(limit) "{limit} issuers exist already";
+    235 UnboundEntry unbound_entry(issuer, needed)
+        "tokens of {issuer} are made for others too, so the entry needs one of the selectors {needed}";
+    236 Invalid foreign_selector(selector, known)
+        "no token of this issuer has the selector {selector}; its selectors are {known}";
+    237 TokenSpent token_spent() "this token was exchanged already, and each counts once";
+    238 Limit spent_tokens_full(limit)
+        "{limit} tokens were exchanged that have not expired yet";
+    239 NotAuthorized token_without_entry(issuer) "no entry of {issuer} is for what this token shows";
+    240 TokenSpent token_before_restore()
+        "this token may have been exchanged before the cluster was restored; get a new one";
+    241 NotFound no_program(id)
+        "no entry gives {id}, or none of your roles reaches it; `mintmark entry list` shows what you can choose";
+    242 Limit delegations_full(limit)
+        "{limit} programs may act for you already; end that for some with `mintmark delegation end`";
+    243 NotFound no_delegation(id) "{id} may not act for you there, so there is nothing to end";
+    244 Conflict audience_of_people(audience)
+        "tokens of this issuer for {audience} are those of people who sign in; choose another audience for programs";
+    245 Conflict client_of_programs(issuer)
+        "issuer {issuer} accepts tokens for this client from programs; give people a client ID of their own";
+
+    // Workload secrets.
+    340 NotFound no_secret(name) "there is no secret {name}";
+    341 AlreadyExists secret_exists(name)
+        "there is a secret {name} already; `mintmark secret rotate` gives it another value";
+    342 Limit secrets_full(limit) "there are {limit} secrets already; delete one, or keep some in OpenBao or Vault";
+    343 OutOfRole secret_outside_scope(name, scope)
+        "this needs role tenant in a scope that holds {scope}, where secret {name} belongs";
+    344 NotFound secret_not_allowed(name, id) "entry {id} does not have secret {name}";
+    345 Conflict entry_without_agent(id)
+        "no agent serves workloads by entry {id}, so they cannot get secrets: it is for nodes, or for tokens of others";
+    346 Limit secret_entries_full(name, limit) "secret {name} has {limit} entries already";
+    347 OutOfRole entry_with_foreign_secret(id, name)
+        "entry {id} has secret {name}, which the caller may not manage; somebody who may has to change the entry, or to \
+         withdraw the secret from it";
+    348 OutOfRole leads_to_secret(id)
+        "{id} leads to a workload with a secret that the caller may not manage, so only somebody who may can give it";
+    349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} may not have secret {name}";
+    350 NotAuthorized secret_not_for_caller() "only workloads get secrets, and people at a server's private socket";
+
+    // The privilege model.
+    400 OutOfRole leads_to_delegation(id)
+        "{id} leads to a workload that another person has delegated to; retry when that delegation has ended, or ask an admin";
+    401 OutOfRole resource_leads_to_role(id)
+        "{id} has a role in this cluster, or leads to one: set kubernetes.entries.allow_roles on the servers if whoever \
+         creates such resources may have it";
+    402 OutOfRole import_leads_to_role(id)
+        "{id} has a role in this cluster, or leads to one; review the entry, and import again with --allow-roles";
+    403 OutOfRole source_leads_to_secret(id)
+        "{id} has a secret, or leads to a workload with one; make this change with `mintmark entry create` or `update`";
+    404 OutOfRole resource_federation_needs_approval()
+        "approvals are enabled, and a resource cannot request one; federate with `mintmark federation accept`";
+    405 Limit tenant_secrets_full(limit) "your scopes have {limit} secrets already; delete one, or ask an admin to create it";
+    406 NotFound not_entry_of_program(entry, id) "there is no entry {entry} for {id}";
+    407 Limit too_many_delegated_entries(id, limit) "{id} has more than {limit} entries; choose some with --entry";
+
+    // Federation.
+    280 NotFound no_federation(domain) "there is no federation with {domain}";
+    281 AlreadyExists federation_exists(domain) "there is a federation with {domain} already";
+    282 NotFound no_federated_bundle(domain) "there is no bundle of {domain}";
+    283 AlreadyExists federated_bundle_exists(domain) "there is a bundle of {domain} already";
+    284 Conflict federation_ended(domain)
+        "an operator has ended the federation with {domain}; `mintmark federation accept` begins it again";
+    285 Conflict federation_in_use(domain, entries) "entries federate with {domain}: {entries}";
+    286 Limit federations_full(limit) "there are federations with {limit} trust domains already";
+    287 Limit federated_bundle_too_large(domain, bytes, most)
+        "the bundle of {domain} has {bytes} bytes; at most {most} are allowed";
+    288 Limit federated_bundles_full(most) "the bundles of other trust domains would have more than {most} bytes";
+
+    // Revocation of join tokens.
+    360 NotFound no_join_token(id) "join token {id} does not exist or has expired";
+    361 Conflict token_used_by_agent(agent)
+        "the token has been used already. To lock out the node that joined with it, run `mintmark agent ban {agent}`";
+    362 Conflict token_used_by_server(node_id)
+        "the token has been used already. If the server that joined with it is not yours, run `mintmark cluster remove {node_id} --compromised`";
+}
+
+fn duration(seconds: &str) -> DurationText {
+    DurationText(Duration::from_secs(seconds.parse().unwrap_or_default()))
+}
+
+impl CommandRefusal {
+    /// Creates a refusal whose message is never stored, because it is never replayed: either it concerns an intent, or
+    /// a retried command is evaluated again.
+    pub(crate) fn new(code: Refusal, detail: impl Into<String>) -> Self {
+        Self {
+            code,
+            reason: None,
+            detail: detail.into(),
+            missing_acknowledgements: Vec::new(),
+        }
+    }
+
+    /// Refuses a command that is invalid regardless of the state, so a retry is refused again.
+    ///
+    /// Formats up to 4 store this message. It must not be reworded, nor may errors from other crates that are passed in
+    /// here.
+    pub(crate) fn invalid(detail: impl Into<String>) -> Self {
+        Self::new(Refusal::Invalid, detail)
+    }
+
+    /// Turns the refusal of an item into the refusal of its command.
+    pub(crate) fn from_item_result(item: ItemResult) -> Self {
+        Self {
+            reason: item.reason.clone(),
+            ..Self::new(item.refusal(), item.detail)
+        }
+    }
+
+    /// Returns true if the refusal needs an audit leaf. A stale command is rebuilt and retried, and the retry is
+    /// audited. An issuance hold is audited only once.
+    pub(crate) fn is_audited(&self) -> bool {
+        use Refusal::{Held, NotInitialized, Stale};
+        !matches!(self.code, Stale | NotInitialized | Held)
+    }
+
+    pub(crate) fn into_item_result(self, leaf_index: u64) -> ItemResult {
+        ItemResult {
+            refusal: self.code.into(),
+            detail: self.detail,
+            leaf_index,
+            entry: None,
+            reason: self.reason,
+        }
+    }
+
+    pub(crate) fn into_command_result(self) -> CommandResult {
+        CommandResult {
+            refusal: self.code.into(),
+            detail: self.detail,
+            missing: self.missing_acknowledgements,
+            reason: self.reason,
+            ..CommandResult::default()
+        }
+    }
+}
+
+pub(crate) fn not_initialized_refusal() -> CommandRefusal {
+    CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialised")
+}
+
+/// Returns the form of a result that the state stores. From format 5 on, an invalid item keeps only its code, because
+/// the API rejects such items earlier.
+pub(crate) fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
+    let mut stored = result.clone();
+    if format < FORMAT_RELEASE_0_3 {
+        expand_refusal_reasons(&mut stored, format);
+    } else {
+        stored.items.iter_mut().for_each(|item| item.detail.clear());
+    }
+    stored
+}
+
+/// Replaces numbered reasons with their messages.
+pub(crate) fn expand_refusal_reasons(result: &mut CommandResult, format: u32) {
+    let say = |refusal: Refusal, reason: Option<Reason>, detail: &mut String| {
+        if let Some(reason) = reason {
+            *detail = sentence(&reason, format).unwrap_or_default();
+        }
+        if refusal != Refusal::Unspecified && detail.is_empty() {
+            refusal_code(refusal).clone_into(detail);
+        }
+    };
+    say(result.refusal(), result.reason.take(), &mut result.detail);
+    for item in &mut result.items {
+        say(item.refusal(), item.reason.take(), &mut item.detail);
+    }
+}
+
+/// Returns the message for a feature that needs a newer format.
+#[must_use]
+pub fn newer_format_needed_message(current_format: u32, min_format: u32) -> String {
+    let mut result = CommandRefusal::needs_format(current_format, min_format).into_command_result();
+    expand_refusal_reasons(&mut result, current_format);
+    result.detail
+}
+
+/// Returns the stable code of a refusal, as used in audit leaves and error messages.
+#[must_use]
+pub fn refusal_code(refusal: Refusal) -> &'static str {
+    match refusal {
+        Refusal::Unspecified => "accepted",
+        Refusal::NotFound => "not_found",
+        Refusal::AlreadyExists => "already_exists",
+        Refusal::Invalid => "invalid",
+        Refusal::Stale => "stale",
+        Refusal::Banned => "banned",
+        Refusal::TokenUnknown => "token_unknown",
+        Refusal::TokenUsed => "token_used",
+        Refusal::NotAuthorized => "not_authorized",
+        Refusal::Authority => "authority",
+        Refusal::SerialReused => "serial_reused",
+        Refusal::Clock => "clock",
+        Refusal::Conflict => "conflict",
+        Refusal::Limit => "limit",
+        Refusal::NotInitialized => "not_initialized",
+        Refusal::NotAcknowledged => "not_acknowledged",
+        Refusal::AgentNotAttested => "agent_not_attested",
+        Refusal::AgentSerial => "agent_serial",
+        Refusal::AuthorityState => "authority_state",
+        Refusal::AuthorityNotTainted => "authority_not_tainted",
+        Refusal::AuthorityInUse => "authority_in_use",
+        Refusal::Held => "held",
+        Refusal::ReplacementRuns => "replacement_runs",
+        Refusal::NoReplacement => "no_replacement",
+        Refusal::Format => "format",
+        Refusal::KeyChange => "key_change",
+        Refusal::NotGoverned => "not_governed",
+        Refusal::OutOfRole => "out_of_role",
+        Refusal::Suspended => "suspended",
+        Refusal::LastAdmin => "last_admin",
+        Refusal::Unwitnessed => "unwitnessed",
+        Refusal::KeyUnknown => "key_unknown",
+        Refusal::SignedOut => "signed_out",
+        Refusal::ApprovalNeeded => "approval_needed",
+        Refusal::SignInTooOld => "sign_in_too_old",
+        Refusal::AuthenticatorNeeded => "authenticator_needed",
+        Refusal::TokenSpent => "token_spent",
+        Refusal::UnboundEntry => "unbound_entry",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sha2::{Digest as _, Sha256};
+
+    #[test]
+    fn sentences_of_format_4_are_those_of_release_0_2() {
+        let frozen = super::FROZEN.iter().filter(|(number, ..)| *number < 200);
+        let lines = frozen.map(|(number, code, sentence)| format!("{number} {code} {sentence}\n"));
+        let digest = hex::encode(Sha256::digest(lines.collect::<String>()));
+        let known = "7444f4256ddb81f4e6f6e9e8ef0542c95ca09cf56413f4e604ae3067a460fab4";
+        assert_eq!(
+            digest, known,
+            "servers of 0.2 store these sentences too; to reword one, add the new wording after `=>`"
+        );
+    }
+}

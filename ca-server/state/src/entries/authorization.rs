@@ -1,0 +1,194 @@
+//! Which agent may serve which entry.
+//!
+//! Responsible for: walking from an agent down to its entries, from an entry up
+//! to its agents, and deciding about one pair.
+//! Always holds: an entry is under an agent when its parent is the agent, or a
+//! node alias that covers the agent (an entry whose parent is the servers' ID
+//! and whose selectors the agent's node all has), or an entry that is itself
+//! under the agent; at most [`ENTRY_DEPTH_MAX`] steps. An entry that has expired leads
+//! nowhere from that instant, whether it was pruned yet or not. All three walks
+//! agree, but that the one up to the agents counts expired entries too. Work is
+//! proportional to what is found, never to all entries.
+//! Not here: selectors of workloads (the agent matches those).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::selector::Selectors;
+use mintmark_identity::spiffe_id::SpiffeId;
+
+use crate::State;
+
+/// Steps from an agent to an entry. Deeper nesting than this is a mistake, and
+/// a bound keeps a cycle or a chain from costing more than it is worth.
+pub const ENTRY_DEPTH_MAX: usize = 16;
+
+/// Above this many entries with one SPIFFE ID, walking down from the agent is cheaper than walking up through them.
+const WALK_UP_WIDTH_MAX: usize = 16;
+
+impl State {
+    /// The entries that this agent may serve at `now`, in order of their ids: empty for
+    /// an agent that is unknown or banned.
+    #[must_use]
+    pub fn authorized_entries(&self, agent: &SpiffeId, now: Timestamp) -> Vec<&RegistrationEntry> {
+        let Some(node) = self.nodes.get_active(agent) else {
+            return Vec::new();
+        };
+        let mut parents: BTreeSet<SpiffeId> = self
+            .aliases_of(&node.selectors)
+            .filter(|alias| alias.is_live(now))
+            .map(|alias| alias.spiffe_id.clone())
+            .chain([agent.clone()])
+            .collect();
+        let mut level: Vec<SpiffeId> = parents.iter().cloned().collect();
+        let mut found = BTreeMap::new();
+        for _ in 0..ENTRY_DEPTH_MAX {
+            let mut next = Vec::new();
+            for entry in level
+                .iter()
+                .flat_map(|parent| self.entries.with_parent(parent))
+                .filter(|entry| entry.is_live(now))
+            {
+                found.insert(&entry.id, entry);
+                if parents.insert(entry.spiffe_id.clone()) {
+                    next.push(entry.spiffe_id.clone());
+                }
+            }
+            level = next;
+        }
+        found.into_values().collect()
+    }
+
+    /// Whether this agent may serve this entry at `now`.
+    #[must_use]
+    pub fn is_authorized(
+        &self,
+        agent: &SpiffeId,
+        entry: &RegistrationEntry,
+        now: Timestamp,
+    ) -> bool {
+        let parent = &entry.parent_id;
+        // Thousands of nodes may share one name, and this runs for every SVID.
+        let is_under_common_name = || {
+            self.entries.count_with_spiffe_id(parent) > WALK_UP_WIDTH_MAX
+                && self.entry_graph().parents_of(agent, now).contains(parent)
+        };
+        entry.is_live(now)
+            && (is_under_common_name() || self.is_entry_under_agent(agent, entry, Some(now)))
+    }
+
+    /// Whether an entry is under this agent by links that are live at this time, or by any.
+    pub(crate) fn is_entry_under_agent(
+        &self,
+        agent: &SpiffeId,
+        entry: &RegistrationEntry,
+        live_at: Option<Timestamp>,
+    ) -> bool {
+        let node = self.nodes.get_active(agent);
+        node.is_some_and(|node| self.is_entry_under_node(agent, &node.selectors, entry, live_at))
+    }
+
+    /// The same for the node of this agent, whether the agent runs or not.
+    pub(crate) fn is_entry_under_node(
+        &self,
+        agent: &SpiffeId,
+        node_selectors: &Selectors,
+        entry: &RegistrationEntry,
+        live_at: Option<Timestamp>,
+    ) -> bool {
+        let covers = |alias: &RegistrationEntry| {
+            let leads = live_at.is_none_or(|live_at| alias.is_live(live_at));
+            leads && alias.parent_id.is_server() && alias.matches(node_selectors)
+        };
+        self.walk_up(&entry.parent_id, live_at, |parent| {
+            parent == agent || self.entries.with_spiffe_id(parent).any(covers)
+        })
+    }
+
+    /// The agents that may serve what stands directly under this parent.
+    /// `selectors` count when the parent is the servers' ID: an alias concerns
+    /// the agents whose nodes have all of them. Give it the parts of an entry,
+    /// or of a removed one, to learn whom the change concerns.
+    #[must_use]
+    pub fn agents_that_may_serve(
+        &self,
+        parent: &SpiffeId,
+        selectors: &Selectors,
+    ) -> BTreeSet<SpiffeId> {
+        let mut agents = BTreeSet::new();
+        if parent.is_server() {
+            agents.extend(self.nodes.with_selectors(selectors).cloned());
+            return agents;
+        }
+        self.walk_up(parent, None, |parent| {
+            if self.nodes.get(parent).is_some() {
+                agents.insert(parent.clone());
+            }
+            let above = self.entries.with_spiffe_id(parent);
+            for alias in above.filter(|entry| entry.parent_id.is_server()) {
+                agents.extend(self.nodes.with_selectors(&alias.selectors).cloned());
+            }
+            false
+        });
+        agents
+    }
+
+    /// The identities that stand directly under an agent: what its node is called, and what it
+    /// serves by its own name.
+    pub fn ids_directly_under(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
+        let node = self.nodes.get(agent).into_iter();
+        let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
+        let entries = aliases.chain(self.entries.with_parent(agent));
+        entries.map(|entry| &entry.spiffe_id)
+    }
+
+    /// The names of an agent's node in entries, which stay when the agent attests again.
+    pub fn node_ids(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
+        let node = self.nodes.get(agent).into_iter();
+        let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
+        let aliases = aliases.map(|alias| &alias.spiffe_id);
+        aliases.chain(self.node_names_of_agent(agent))
+    }
+
+    /// Node aliases that cover a node with these selectors.
+    fn aliases_of<'a>(
+        &'a self,
+        selectors: &'a Selectors,
+    ) -> impl Iterator<Item = &'a RegistrationEntry> {
+        selectors
+            .iter()
+            .flat_map(|first| self.entries.aliases_by_first_selector(first))
+            .filter(|alias| alias.matches(selectors))
+    }
+
+    /// Visits a parent ID and those above it, nearest first and each once, over entries that are live at
+    /// this time or over all, until `visit` says that it has enough; returns whether it did.
+    fn walk_up(
+        &self,
+        from: &SpiffeId,
+        at: Option<Timestamp>,
+        mut visit: impl FnMut(&SpiffeId) -> bool,
+    ) -> bool {
+        // Most walks end here, and there are three for each SVID.
+        if visit(from) {
+            return true;
+        }
+        let mut seen = BTreeSet::from([from.clone()]);
+        let mut level = vec![from.clone()];
+        for _ in 1..ENTRY_DEPTH_MAX {
+            let mut next = Vec::new();
+            let above = level.iter().flat_map(|id| self.entries.with_spiffe_id(id));
+            for entry in above.filter(|entry| at.is_none_or(|at| entry.is_live(at))) {
+                if !entry.parent_id.is_server() && seen.insert(entry.parent_id.clone()) {
+                    next.push(entry.parent_id.clone());
+                }
+            }
+            if next.iter().any(&mut visit) {
+                return true;
+            }
+            level = next;
+        }
+        false
+    }
+}

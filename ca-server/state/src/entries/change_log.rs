@@ -1,0 +1,174 @@
+//! Recent changes to entries and agents, each with the value that it replaced.
+//!
+//! The log lets [`EntryGraph`](crate::entries::entry_graph::EntryGraph) read the state as it was at an earlier position. It is
+//! indexed, so a reader pays for the changes that concern it and not for all of them. It is local to the process: it
+//! is not in snapshots, and `apply()` never decides by it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use mintmark_identity::entry::{EntryId, RegistrationEntry};
+use mintmark_identity::selector::{Selector, Selectors};
+use mintmark_identity::spiffe_id::SpiffeId;
+
+use crate::State;
+use crate::core::event::{EventsDropped, History, StatePosition};
+
+#[derive(Debug, Clone)]
+pub(crate) enum Change {
+    /// An entry was created, updated or deleted.
+    Entry {
+        id: EntryId,
+        before: Option<Arc<RegistrationEntry>>,
+        parent_after: Option<SpiffeId>,
+    },
+    /// An agent joined, was banned or evicted, or attested with other selectors.
+    Agent {
+        id: SpiffeId,
+        /// `None` if it was unknown or banned.
+        selectors_before: Option<Selectors>,
+    },
+}
+
+/// A key of the log's index.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ChangeKey {
+    Entry(EntryId),
+    /// The entry's parent, before or after the change.
+    Parent(SpiffeId),
+    /// The entry's SPIFFE ID before the change.
+    Identity(SpiffeId),
+    /// The first selector of a node alias before the change.
+    Alias(Selector),
+    Agent(SpiffeId),
+    /// Any selector of the agent before the change.
+    AgentSelector(Selector),
+}
+
+impl Change {
+    fn keys(&self) -> Vec<ChangeKey> {
+        match self {
+            Self::Entry {
+                id,
+                before,
+                parent_after,
+            } => {
+                let mut keys = vec![ChangeKey::Entry(id.clone())];
+                keys.extend(parent_after.clone().map(ChangeKey::Parent));
+                if let Some(before) = before {
+                    keys.push(ChangeKey::Identity(before.spiffe_id.clone()));
+                    keys.push(match crate::entries::alias_key(before) {
+                        Some(first) => ChangeKey::Alias(first.clone()),
+                        None => ChangeKey::Parent(before.parent_id.clone()),
+                    });
+                }
+                keys
+            }
+            Self::Agent {
+                id,
+                selectors_before,
+            } => {
+                let selectors = selectors_before.iter().flatten().cloned();
+                let keys = selectors.map(ChangeKey::AgentSelector);
+                keys.chain([ChangeKey::Agent(id.clone())]).collect()
+            }
+        }
+    }
+}
+
+/// An agent's SVID was issued or superseded.
+#[derive(Debug, Clone)]
+pub(crate) struct AgentSvidUpdate {
+    pub(crate) agent: SpiffeId,
+    /// Whether the agent had no valid SVID before.
+    pub(crate) was_expired: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ChangeLog {
+    changes: History<Change>,
+    index: BTreeSet<(ChangeKey, u64)>,
+    /// Kept apart, so that routine renewals do not displace the changes from which agents resume.
+    svid_updates: History<AgentSvidUpdate>,
+}
+
+impl ChangeLog {
+    pub(crate) fn starting_at(position: StatePosition) -> Self {
+        Self {
+            changes: History::starting_at(position),
+            index: BTreeSet::new(),
+            svid_updates: History::starting_at(position),
+        }
+    }
+
+    fn push(&mut self, position: StatePosition, change: Change) {
+        let number = self.changes.next_number();
+        let keys = change.keys().into_iter();
+        self.index.extend(keys.map(|key| (key, number)));
+        if let Some((number, dropped)) = self.changes.push(position, change) {
+            for key in dropped.keys() {
+                self.index.remove(&(key, number));
+            }
+        }
+    }
+
+    pub(crate) fn changes(&self) -> &History<Change> {
+        &self.changes
+    }
+
+    /// The changes with this key from number `first` on, oldest first.
+    pub(crate) fn with_key(
+        &self,
+        key: ChangeKey,
+        first: u64,
+    ) -> impl Iterator<Item = (u64, &Change)> {
+        let range = self.index.range((key.clone(), first)..=(key, u64::MAX));
+        range.filter_map(|(_, number)| Some((*number, self.changes.get(*number)?)))
+    }
+
+    pub(crate) fn svid_updates_since(
+        &self,
+        after: StatePosition,
+    ) -> Result<impl Iterator<Item = &AgentSvidUpdate>, EventsDropped> {
+        Ok(self.svid_updates.since(after)?.map(|(_, update)| update))
+    }
+}
+
+impl State {
+    /// Call after the entry was stored or removed.
+    pub(crate) fn log_entry_change(
+        &mut self,
+        id: &EntryId,
+        before: Option<Arc<RegistrationEntry>>,
+    ) {
+        let change = Change::Entry {
+            id: id.clone(),
+            before,
+            parent_after: self.entries.get(id).map(|entry| entry.parent_id.clone()),
+        };
+        self.change_log.push(self.position(), change);
+    }
+
+    /// Call before the agent's record changes. `selectors_after` is `None` for a ban or an eviction.
+    pub(crate) fn log_agent_change(&mut self, id: &SpiffeId, selectors_after: Option<&Selectors>) {
+        let before = self.nodes.get_active(id).map(|node| &node.selectors);
+        // Most attestations are renewals that change nothing.
+        if before != selectors_after {
+            let change = Change::Agent {
+                id: id.clone(),
+                selectors_before: before.cloned(),
+            };
+            self.change_log.push(self.position(), change);
+        }
+    }
+
+    /// Call when the agent's serials change, before its record gets a later expiry.
+    pub(crate) fn log_agent_svid_update(&mut self, agent: &SpiffeId) {
+        let update = AgentSvidUpdate {
+            agent: agent.clone(),
+            was_expired: self.agent_svid_expiry(agent, self.now).is_none(),
+        };
+        let position = self.position();
+        self.change_log.svid_updates.push(position, update);
+    }
+}

@@ -1,0 +1,48 @@
+//! Short hashes of a partner's authorities for audit leaves, which have no room for the bundle itself.
+//!
+//! They tell a restore which authorities of its older bundle the partner has removed since.
+
+use mintmark_identity::bundle::{Bundle, BundleCertificate, JwtAuthority};
+use sha2::{Digest as _, Sha256};
+
+/// A restore drops the authorities beyond this number until the next fetch.
+const HASHES_MAX: usize = 16;
+/// Keeping a removed authority would take a second preimage of this length.
+const HASH_LENGTH: usize = 8;
+
+fn short_hash(parts: &[&[u8]]) -> Vec<u8> {
+    let mut hasher = Sha256::new();
+    for part in parts {
+        hasher.update(Sha256::digest(part));
+    }
+    hasher.finalize().into_iter().take(HASH_LENGTH).collect()
+}
+
+fn certificate_hash(authority: &BundleCertificate) -> Vec<u8> {
+    short_hash(&[b"x509", &authority.certificate])
+}
+
+fn key_hash(kind: &[u8], authority: &JwtAuthority) -> Vec<u8> {
+    let kid = authority.kid().as_bytes();
+    short_hash(&[kind, kid, authority.public_key_spki()])
+}
+
+/// Returns the hashes of the bundle's first authorities. X.509 authorities come first, because they authenticate the
+/// endpoint from which the others can be fetched again.
+pub(crate) fn authority_hashes(bundle: &Bundle) -> Vec<Vec<u8>> {
+    let x509 = bundle.x509.iter().map(certificate_hash);
+    let jwt = bundle.jwt.iter().map(|one| key_hash(b"jwt", one));
+    let wit = bundle.wit.iter().map(|one| key_hash(b"wit", one));
+    x509.chain(jwt).chain(wit).take(HASHES_MAX).collect()
+}
+
+/// Returns the bundle with only the authorities that have one of these hashes.
+#[must_use]
+pub fn with_authorities_among(bundle: &Bundle, hashes: &[Vec<u8>]) -> Bundle {
+    let mut kept = bundle.clone();
+    let is_listed = |hash: Vec<u8>| hashes.contains(&hash);
+    kept.x509.retain(|one| is_listed(certificate_hash(one)));
+    kept.jwt.retain(|one| is_listed(key_hash(b"jwt", one)));
+    kept.wit.retain(|one| is_listed(key_hash(b"wit", one)));
+    kept
+}

@@ -1,0 +1,204 @@
+//! Computes a command's changes for each of their readers: the site policy, approvers and the audit log.
+
+use std::collections::BTreeSet;
+
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::grant::Grant;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
+use mintmark_proto::mintmark::approval::v1::{ActionRequest, AllowOnce};
+use mintmark_proto::mintmark::audit::v1::{Change, ChangeList};
+use mintmark_proto::mintmark::raft::v1::Actor;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use prost::Message as _;
+
+use super::allowed::allowed_action;
+use super::execution::requester;
+use super::{audit_action_and_subject, decode_action, is_remote};
+use crate::State;
+use crate::audit::changes::relations::Budget;
+use crate::audit::changes::{LEADS_TO, entry_from_fields, is_relation, values_after};
+use crate::core::apply_context::ApplyContext;
+use crate::core::command::reviewed;
+use crate::core::event::Event;
+use crate::core::format::FORMAT_GUARDS;
+use crate::governance::privilege::Holder;
+
+impl State {
+    /// Returns what a command would change. This is the input to the site policy.
+    #[must_use]
+    pub fn changes_of(&self, actor: &Actor, body: &Body) -> Vec<Change> {
+        let changes = reviewed(body).map(|command| command.changes(self, actor));
+        let mut changes = changes.unwrap_or_default();
+        for change in &mut changes {
+            self.withhold_tokens(change);
+        }
+        changes
+    }
+
+    /// Returns the changes that the audit events of a command must record, if it is accepted.
+    pub(crate) fn changes_for_audit(&self, context: &ApplyContext<'_>, body: &Body) -> Vec<Change> {
+        if self.format_version() < FORMAT_GUARDS {
+            return Vec::new();
+        }
+        let actor = context.actor;
+        let mut changes = self.changes_of(actor, body);
+        // The policy saw the surroundings as they were at the time of the request.
+        let request = context
+            .approval
+            .and_then(|one| self.action_request(&one.request));
+        for (change, judged) in changes
+            .iter_mut()
+            .zip(request.map(signed_changes).unwrap_or_default())
+        {
+            if change.action == judged.action {
+                change.fields = judged.fields;
+            }
+        }
+        if is_remote(actor) && !changes.is_empty() && self.is_governed_by_policy(body) {
+            // The policy judges a confirmed restore as a whole, and not the withdrawals that it repeats.
+            let action = allowed_action(actor);
+            let judged = action.is_some().then_some(AllowOnce { action });
+            let judged = judged.as_ref().map(|one| audit_action_and_subject(one).0);
+            for change in &mut changes {
+                change.governed = judged.is_none_or(|action| action == change.action);
+            }
+        }
+        changes.retain(|change| change.governed || !change.fields.is_empty());
+        changes
+    }
+
+    /// Returns the changes that approvers see and sign. An approval of an identity is also an approval of everyone who
+    /// can obtain it, so a last item without an action lists those.
+    pub(super) fn changes_for_approvers(&self, actor: &Actor, action: &Body) -> ChangeList {
+        if self.format_version() < FORMAT_GUARDS {
+            return ChangeList::default();
+        }
+        let mut changes = self.changes_of(actor, action);
+        let entries = changes
+            .iter()
+            .filter_map(|one| entry_from_fields(one, values_after));
+        let entries: Vec<_> = entries
+            .filter_map(|one| RegistrationEntry::try_from(&one).ok())
+            .collect();
+        let grant = self.requested_grant(action);
+        if !entries.is_empty() || grant.is_some() {
+            changes.push(Change {
+                fields: self
+                    .sources_of(&entries, grant.as_ref())
+                    .into_iter()
+                    .collect(),
+                ..Change::default()
+            });
+        }
+        ChangeList { changes }
+    }
+
+    fn requested_grant(&self, action: &Body) -> Option<Grant> {
+        match action {
+            Body::PutGrant(body) => body.grant.as_ref()?.try_into().ok(),
+            Body::ConfirmGrant(body) => self.grant(&body.id.parse().ok()?).cloned(),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the action would now do no more than its approvers saw.
+    ///
+    /// Sources, secrets and privileges may shrink. Identities without any of those may also grow, because workloads come
+    /// and go under every node, and each of them is judged when its own entry is created.
+    pub(super) fn is_as_approved(&self, request: &ActionRequest, action: &Body) -> bool {
+        // Requests from before format 7 have no diff.
+        if request.changes.is_empty() {
+            return true;
+        }
+        let signed = signed_changes(request);
+        let current = self
+            .changes_for_approvers(&requester(request), action)
+            .changes;
+        let is_covered = |(now, then): (&Change, &Change)| {
+            let own = |change: &Change| {
+                let fields = change.fields.iter().filter(|one| !is_relation(&one.field));
+                fields.cloned().collect::<Vec<_>>()
+            };
+            let mut relations = now
+                .fields
+                .iter()
+                .filter(|one| is_relation(&one.field) && one.field != LEADS_TO);
+            (&now.action, &now.subject, own(now)) == (&then.action, &then.subject, own(then))
+                && relations.all(|field| {
+                    let seen = values_after(then, &field.field);
+                    field.unchanged.iter().all(|value| seen.contains(value))
+                })
+        };
+        signed.len() == current.len() && current.iter().zip(&signed).all(is_covered)
+    }
+
+    /// Voids open requests for a role or a mark as soon as a command opens a new way to their identity. Checking at the
+    /// last approval is too late: the entry can be deleted again, and its SVID would still get the role.
+    pub(crate) fn void_requests_reached_anew(&mut self, context: &mut ApplyContext<'_>) {
+        let changed = context.events.iter().filter_map(|event| match event {
+            Event::EntryChanged(id) => self.entry(id),
+            _ => None,
+        });
+        let mut changed = changed.peekable();
+        if self.format_version() < FORMAT_GUARDS || changed.peek().is_none() {
+            return;
+        }
+        let open = self.approvals.requests.iter();
+        let open = open.filter(|(_, one)| one.state() == RequestState::Open);
+        let open = open.filter_map(|(id, one)| Some((*id, one, decode_action(&one.action)?)));
+        let open = open.map(|(id, one, action)| (id, one, self.promoted_ids(&action), action));
+        let open: Vec<_> = open.filter(|(_, _, ids, _)| !ids.is_empty()).collect();
+        if open.is_empty() {
+            return;
+        }
+        let (mut budget, mut reached) = (Budget::default(), BTreeSet::new());
+        let mut gains = changed.flat_map(|one| self.gains_of(Holder::Identity(&one.spiffe_id)));
+        let is_complete = gains.all(|gain| {
+            reached.extend(gain.id);
+            budget.spend(1)
+        });
+        drop(gains);
+        let affected = open.into_iter().filter(|(_, request, ids, action)| {
+            (!is_complete || ids.iter().any(|id| reached.contains(id)))
+                && !self.is_as_approved(request, action)
+        });
+        let affected: Vec<RequestId> = affected.map(|(id, ..)| id).collect();
+        // The events must not name the approval that this command used.
+        let approval = context.approval.take();
+        for id in affected {
+            self.void_request(context, &id);
+        }
+        context.approval = approval;
+    }
+
+    /// Returns the SPIFFE IDs to which an action gives a role or a mark.
+    fn promoted_ids(&self, action: &Body) -> Vec<SpiffeId> {
+        let entries: Vec<_> = match action {
+            Body::CreateEntries(body) => body.entries.iter().collect(),
+            Body::UpdateEntries(body) => body.updates.iter().flat_map(|one| &one.entry).collect(),
+            _ => Vec::new(),
+        };
+        let marked = entries
+            .into_iter()
+            .filter(|one| one.admin || one.downstream);
+        let mut ids: Vec<_> = marked
+            .filter_map(|one| SpiffeId::parse(&one.spiffe_id).ok())
+            .collect();
+        if let Some(grant) = self.requested_grant(action) {
+            // No entry can have an operator's ID.
+            ids.extend(
+                grant
+                    .holder_spiffe_ids()
+                    .filter(|id| id.operator().is_none()),
+            );
+        }
+        ids
+    }
+}
+
+fn signed_changes(request: &ActionRequest) -> Vec<Change> {
+    let list = ChangeList::decode(&*request.changes);
+    list.unwrap_or_default().changes
+}

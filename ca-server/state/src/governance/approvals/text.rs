@@ -1,0 +1,523 @@
+//! Renders a critical action as text, from the bytes that approvers sign.
+//!
+//! The text depends only on those bytes: the command, and the diff that was stored with its request. It includes
+//! everything in them that affects the outcome. An action that this build does not know has no description, so it
+//! cannot be approved unread.
+
+use std::time::Duration;
+
+use mintmark_governance::grant::Grant;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::validity::DurationText;
+use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
+use mintmark_proto::mintmark::approval::v1::{
+    ApprovalRule, ConfirmRestore, MintSvid, NewAuthenticator,
+};
+use mintmark_proto::mintmark::audit::v1::ChangeList;
+use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
+use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
+use mintmark_proto::mintmark::raft::v1::{
+    ChangeApprovalRule, ChangeWitnesses, PutFederation, RemoveServer,
+};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry, Settings};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+
+use super::decode_action;
+use super::diff_text::change_lines;
+use crate::audit::changes::Fields;
+use crate::audit::changes::objects::{
+    entry_fields, foreign_authority_fields, selector_list, selector_text,
+};
+use crate::core::command::reviewed;
+use crate::{authority_kind_name, to_key_values, witness_mode_name};
+
+/// Describes an action as a summary line followed by one line per detail. Returns `None` if this build cannot interpret
+/// the bytes.
+#[must_use]
+pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
+    reviewed(&decode_action(action)?)?.approver_text()
+}
+
+/// Describes a request: its action, followed by its `changes`. Returns `None` if this build cannot interpret either.
+#[must_use]
+pub fn describe_request(action: &[u8], changes: &[u8]) -> Option<Vec<String>> {
+    let mut lines = describe_action(action)?;
+    let list = ChangeList::decode(changes).ok();
+    let list = list.filter(|list| list.encode_to_vec() == changes)?;
+    lines.extend(list.changes.iter().flat_map(change_lines));
+    Some(lines)
+}
+
+/// Lists one value per line, so that a value cannot pass for several.
+fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -> Vec<String> {
+    let lines = fields.flat_map(|(name, values)| {
+        values
+            .iter()
+            .map(move |value| format!("  {name} = {value}"))
+    });
+    lines.collect()
+}
+
+pub(crate) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
+    let mut lines = vec![match &body.rule {
+        None => "stop asking for approvals: one person can do everything again".to_owned(),
+        Some(rule) => format!(
+            "change what critical actions need to {}",
+            describe_rule(rule)
+        ),
+    }];
+    if !body.page.is_empty() {
+        lines.push(format!(
+            "page on which authenticators sign = {}. Those of another one count no more",
+            body.page
+        ));
+    }
+    lines
+}
+
+pub(crate) fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
+    let key = hex::encode(Sha256::digest(&new.public_key));
+    vec![
+        format!(
+            "let whoever asks for this approve with the authenticator {:?}",
+            new.name
+        ),
+        format!("key = sha256:{key}"),
+    ]
+}
+
+pub(crate) fn policy(text: &str) -> Vec<String> {
+    if text.is_empty() {
+        return vec!["use no policy any more: nothing is refused by rules of the site".to_owned()];
+    }
+    let first = "use this policy instead of the one before:".to_owned();
+    let lines = text.lines().map(str::to_owned);
+    std::iter::once(first).chain(lines).collect()
+}
+
+/// Describes an approval rule.
+#[must_use]
+pub fn describe_rule(rule: &ApprovalRule) -> String {
+    let needs = match rule.approvals {
+        0 => format!("a delay of {}", duration(rule.delay_seconds)),
+        1 => "the approval of another person".to_owned(),
+        count => format!("the approval of {count} other people"),
+    };
+    let needs = match (rule.approvals, rule.delay_seconds) {
+        (1.., seconds @ 1..) => format!("{needs} and a delay of {}", duration(seconds)),
+        _ => needs,
+    };
+    let needs = match rule.demands_authenticators {
+        true => format!("{needs} with an authenticator"),
+        false => needs,
+    };
+    match rule.forbids_emergencies {
+        true => format!("{needs}, also in an emergency"),
+        false => needs,
+    }
+}
+
+pub(crate) fn duration(seconds: u64) -> String {
+    DurationText(Duration::from_secs(seconds)).to_string()
+}
+
+pub(crate) fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
+    let names: Vec<_> = kinds.map(authority_kind_name).collect();
+    match names.is_empty() {
+        true => "all authorities".to_owned(),
+        false => format!("the authorities for {}", names.join(" and ")),
+    }
+}
+
+pub(crate) fn remove_server(body: RemoveServer) -> String {
+    let RemoveServer {
+        node_id,
+        compromised,
+    } = body;
+    match compromised {
+        false => format!("remove server {node_id} for good"),
+        true => format!(
+            "remove server {node_id} for good, and replace the trust-domain key, which somebody else may have"
+        ),
+    }
+}
+
+pub(crate) fn settings(settings: &Settings) -> Vec<String> {
+    let values = to_key_values(settings).into_iter();
+    let values = values.filter(|(_, value)| !value.is_empty());
+    let first = "change the settings of the cluster. All that are set then:".to_owned();
+    [first]
+        .into_iter()
+        .chain(values.map(|(key, value)| format!("{key} = {value}")))
+        .collect()
+}
+
+pub(crate) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
+    let mut lines = vec!["change who cosigns the audit log:".to_owned()];
+    if body.mode.is_some() {
+        lines.push(format!("mode = {}", witness_mode_name(body.mode())));
+    }
+    for (name, seconds) in [("limit", body.limit_seconds), ("grace", body.grace_seconds)] {
+        lines.extend(seconds.map(|seconds| format!("{name} = {}", duration(seconds))));
+    }
+    if let Some(policy) = &body.policy {
+        lines.push("policy:".to_owned());
+        lines.extend(String::from_utf8_lossy(policy).lines().map(str::to_owned));
+    }
+    lines
+}
+
+pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
+    let lines = |entry: &Entry| {
+        let marks = [(entry.admin, "admin"), (entry.downstream, "downstream")];
+        let marks = marks.into_iter().filter(|(is_marked, _)| *is_marked);
+        let marks: Vec<_> = marks.map(|(_, mark)| mark).collect();
+        let marked = match marks.is_empty() {
+            true => String::new(),
+            false => format!(", marked {}", marks.join(" and ")),
+        };
+        let summary = format!(
+            "{} below {} for {}{marked}",
+            entry.spiffe_id,
+            entry.parent_id,
+            selector_list(entry.selectors.iter().map(selector_text), " ")
+        );
+        let summarized = ["spiffe_id", "parent_id", "selectors", "admin", "downstream"];
+        let fields = entry_fields(entry);
+        let details = fields.iter().filter(|(name, _)| !summarized.contains(name));
+        [
+            vec![summary, format!("  id = {}", entry.id)],
+            field_lines(details),
+        ]
+        .concat()
+    };
+    [format!("{what}:")]
+        .into_iter()
+        .chain(entries.flat_map(lines))
+        .collect()
+}
+
+pub(crate) fn grant(grant: &Grant) -> Vec<String> {
+    let who = selector_list(grant.who.iter().map(ToString::to_string), " with ");
+    let end = |word: &str, end: Option<Timestamp>| {
+        end.map(|end| format!(", {word} {end}")).unwrap_or_default()
+    };
+    let until = match grant.until {
+        None => ", without an end".to_owned(),
+        until => end("until", until),
+    };
+    let summary = format!(
+        "give the role {} in {} to {who}{until}{}",
+        grant.role,
+        grant.scope,
+        end("to be reviewed by", grant.review_by)
+    );
+    let details = Fields::default()
+        .list("id", [grant.id])
+        .text("basis", &grant.basis);
+    [vec![summary], field_lines(details.iter())].concat()
+}
+
+pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
+    let first = format!(
+        "let workloads verify identities of trust domain {:?}, if their entry names it",
+        body.trust_domain
+    );
+    let mut lines = vec![first];
+    if let Some(endpoint) = &body.endpoint {
+        lines.push(format!("URL of its bundle = {}", endpoint.url));
+        lines.push(match endpoint.spiffe_id.as_str() {
+            "" => "the server there shows a certificate that browsers accept".to_owned(),
+            id => format!("the server there is {id}"),
+        });
+    }
+    if !body.bundle.is_empty() {
+        let hash = hex::encode(Sha256::digest(&body.bundle));
+        lines.push(format!("bundle until the first answer = sha256:{hash}"));
+    }
+    let condition = match body.condition() {
+        Condition::Unspecified => None,
+        Condition::NoEndpoint => Some("it has no endpoint yet"),
+        Condition::Endpoint => Some("it has an endpoint already"),
+        Condition::NoBundle => Some("it has no bundle yet"),
+        Condition::Bundle => Some("it has a bundle already"),
+        Condition::NeverKnown => Some("the cluster has never federated with it"),
+    };
+    lines.extend(condition.map(|condition| format!("only if {condition}")));
+    if !body.managed_by.is_empty() {
+        lines.push(format!("managed by = {}", body.managed_by));
+    }
+    lines
+}
+
+/// Identifies each authority by the hash of its certificate or key, because the creator of a certificate can choose its
+/// key identifier.
+pub(crate) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
+    let first = "let workloads accept every identity that these authorities of others sign";
+    let mut lines = vec![first.to_owned()];
+    for authority in authorities {
+        let added = match authority.certificate.is_empty() {
+            true => &authority.public_key_spki,
+            false => &authority.certificate,
+        };
+        let hash = hex::encode(Sha256::digest(added));
+        let kind = authority_kind_name(authority.kind());
+        lines.push(format!("{kind} authority = sha256:{hash}"));
+        lines.push(format!("  id = {}", authority.id));
+        let fields = foreign_authority_fields(authority);
+        let details = fields
+            .iter()
+            .filter(|(name, values)| *name != "kind" && *values != [hash.as_str()]);
+        lines.extend(field_lines(details));
+    }
+    lines
+}
+
+pub(crate) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
+    let instead = match replaces {
+        true => ", instead of what that name stands for now",
+        false => "",
+    };
+    let platform = match issuer.platform() {
+        TokenPlatform::Github => "github",
+        TokenPlatform::Gitlab => "gitlab",
+        TokenPlatform::Kubernetes => "kubernetes",
+        TokenPlatform::Other | TokenPlatform::Unspecified => "other",
+    };
+    let mut lines = vec![
+        format!(
+            "accept tokens of {} as issuer {:?}{instead}",
+            issuer.url, issuer.name
+        ),
+        format!("platform = {platform}"),
+        format!("audience = {}", issuer.audience),
+    ];
+    if !issuer.keys.is_empty() {
+        let hash = hex::encode(Sha256::digest(&issuer.keys));
+        lines.push(format!("keys = sha256:{hash}"));
+    }
+    for (name, claims) in [
+        ("claims that tell owners apart", &issuer.owner_claims),
+        ("other claims", &issuer.claims),
+    ] {
+        if !claims.is_empty() {
+            lines.push(format!("{name} = {}", claims.join(" ")));
+        }
+    }
+    lines
+}
+
+pub(crate) fn allowed(action: Allowed) -> Option<Vec<String>> {
+    let only = |text: String| Some(vec![text]);
+    match action {
+        Allowed::Mint(mint) => Some(minted(&mint)),
+        Allowed::AdmitServer(body) => only(format!(
+            "admit another {}, which gets every key of the cluster, with a token that lasts {}",
+            if body.non_voter {
+                "non-voting server"
+            } else {
+                "server"
+            },
+            duration(body.ttl_seconds)
+        )),
+        Allowed::JoinNode(body) => {
+            let alias = match body.alias_spiffe_id.as_str() {
+                "" => String::new(),
+                alias => format!(" as {alias}"),
+            };
+            let mut lines = vec![format!(
+                "let a node join{alias}, which can get all identities below it, with a token that lasts {}",
+                duration(body.ttl_seconds)
+            )];
+            if !body.token_sha256.is_empty() {
+                lines.push(format!(
+                    "token = sha256:{}",
+                    hex::encode(&body.token_sha256)
+                ));
+            }
+            Some(lines)
+        }
+        Allowed::RotateKey(body) => {
+            let mut lines = vec![format!("make another secret of API key {}", body.id)];
+            if body.life_seconds != 0 {
+                let (life, overlap) = (duration(body.life_seconds), duration(body.overlap_seconds));
+                lines.push(format!(
+                    "it lasts {life}, and the old ones at most {overlap} more"
+                ));
+            }
+            Some(lines)
+        }
+        Allowed::CreateKey(body) => only(format!(
+            "create API key {:?}, which lasts {} and has every role that is granted to flow:key",
+            body.label,
+            duration(body.life_seconds)
+        )),
+        Allowed::Backup(body) => {
+            let first = "copy the whole cluster with its keys, for whoever has the key of:";
+            let lines = [first.to_owned()].into_iter().chain(body.recipients);
+            Some(lines.collect())
+        }
+        Allowed::PrepareAuthority(body) => {
+            let kind = AuthorityKind::try_from(body.kind).ok()?;
+            only(format!(
+                "prepare the next authority for {}",
+                authority_kind_name(kind)
+            ))
+        }
+        Allowed::ConfirmRestore(body) => Some(confirmed_restore(&body)),
+    }
+}
+
+fn confirmed_restore(restore: &ConfirmRestore) -> Vec<String> {
+    let mut lines = vec![format!(
+        "continue after a restore, in epoch {}, and repeat {} denials of the lost time",
+        restore.epoch, restore.denials
+    )];
+    let authorities = restore.authorities.iter();
+    lines.extend(authorities.map(|id| format!("taint or revoke authority {id}")));
+    lines.push(format!(
+        "denials = sha256:{}",
+        hex::encode(&restore.denials_sha256)
+    ));
+    lines
+}
+
+fn minted(mint: &MintSvid) -> Vec<String> {
+    let kind = match mint.spki_sha256.is_empty() {
+        true => "JWT",
+        false => "X.509",
+    };
+    let life = match mint.ttl_seconds {
+        0 => "as long as usual".to_owned(),
+        seconds => duration(seconds),
+    };
+    let mut lines = vec![format!(
+        "mint one {kind}-SVID for {}, which lasts {life}",
+        mint.spiffe_id
+    )];
+    if !mint.spki_sha256.is_empty() {
+        lines.push(format!("key = sha256:{}", hex::encode(&mint.spki_sha256)));
+    }
+    lines.extend(
+        mint.dns_names
+            .iter()
+            .map(|name| format!("DNS name = {name}")),
+    );
+    lines.extend(
+        mint.audience
+            .iter()
+            .map(|name| format!("audience = {name}")),
+    );
+    if !mint.audience_sha256.is_empty() {
+        let hash = hex::encode(&mint.audience_sha256);
+        lines.push(format!("audience in the audit log = sha256:{hash}"));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+
+    use mintmark_proto::mintmark::raft::v1::command::Body;
+    use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
+    use mintmark_proto::mintmark::raft::v1::{Command, PutGrant};
+    use mintmark_proto::mintmark::state::v1::Role;
+
+    use super::*;
+    use crate::{encode_action, every_command};
+
+    #[test]
+    fn every_critical_command_can_be_explained() {
+        let filled = |body: Body| match body {
+            Body::ChangeSettings(mut body) => {
+                body.settings = Some(Settings::default());
+                Body::ChangeSettings(body)
+            }
+            Body::PutTokenIssuer(mut body) => {
+                body.issuer = Some(TokenIssuer::default());
+                Body::PutTokenIssuer(body)
+            }
+            Body::AddAuthenticator(mut body) => {
+                body.authenticator = Some(NewAuthenticator::default());
+                Body::AddAuthenticator(body)
+            }
+            Body::ControlReplacement(mut body) => {
+                body.order = Order::Abort.into();
+                Body::ControlReplacement(body)
+            }
+            Body::AllowOnce(mut body) => {
+                body.action = Some(Allowed::Mint(MintSvid::default()));
+                Body::AllowOnce(body)
+            }
+            Body::PutGrant(_) => Body::PutGrant(PutGrant {
+                grant: Some(crate::testing::grant(
+                    1,
+                    &["oidc:group:a"],
+                    Role::Admin,
+                    "/",
+                )),
+            }),
+            Body::ChangeSecretAccess(mut body) => {
+                body.allow = true;
+                Body::ChangeSecretAccess(body)
+            }
+            body => body,
+        };
+        // These are either part of an `AllowOnce` action, or authorized by another action that has a description.
+        let is_part = |body: &Body| {
+            matches!(
+                body,
+                Body::BeginEpoch(_)
+                    | Body::NoteBackup(_)
+                    | Body::PrepareAuthority(_)
+                    | Body::CreateJoinToken(_)
+                    | Body::CreateApiKey(_)
+                    | Body::RotateApiKey(_)
+                    | Body::IssueBatch(_)
+                    | Body::OpenRequest(_)
+            )
+        };
+        let mut explained = 0;
+        for body in every_command()
+            .into_iter()
+            .filter(|body| !is_part(body))
+            .map(filled)
+        {
+            let is_critical = reviewed(&body).is_some();
+            let words = describe_action(&encode_action(body.clone()));
+            assert_eq!(words.is_some(), is_critical, "{body:?}");
+            explained += usize::from(is_critical);
+        }
+        assert!(explained > 10, "{explained}");
+    }
+
+    #[test]
+    fn the_words_for_a_restore_name_its_authorities_and_its_list() {
+        let words = allowed(Allowed::ConfirmRestore(ConfirmRestore {
+            epoch: 2,
+            denials_sha256: vec![0xab, 0xcd],
+            denials: 3,
+            authorities: vec!["x0".into()],
+        }));
+        let expected = [
+            "continue after a restore, in epoch 2, and repeat 3 denials of the lost time",
+            "taint or revoke authority x0",
+            "denials = sha256:abcd",
+        ];
+        assert_eq!(words.unwrap(), expected);
+    }
+
+    #[test]
+    fn bytes_that_are_more_than_a_command_have_no_words() {
+        let mut command = Command {
+            body: decode_action(&encode_action(Body::TaintAuthority(Default::default()))),
+            ..Command::default()
+        };
+        assert!(describe_action(&command.encode_to_vec()).is_some());
+        command.time_ms = 1;
+        assert!(describe_action(&command.encode_to_vec()).is_none());
+        assert!(describe_action(b"nonsense").is_none());
+    }
+}

@@ -1,0 +1,191 @@
+//! Records sign-ins and suspends operators.
+//!
+//! Signing in requires a matching grant and is refused while the operator is suspended. A suspension lasts until an
+//! admin lifts it. `ca-server` authenticates sign-ins, and `rights` enforces roles.
+
+mod commands;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mintmark_governance::grant::spiffe_id_selector;
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::selector::Selectors;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::raft::v1::{CommandResult, PutOperator, SetOperatorState};
+
+use crate::State;
+use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX, leaf_with_subject};
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Maximum number of stored operators.
+pub const OPERATORS_MAX: usize = 100_000;
+
+/// Operators are removed after this long without a session, unless they are suspended.
+const INACTIVE_OPERATOR_RETENTION: Duration = Duration::from_hours(90 * 24);
+
+pub(crate) type Operators = BTreeMap<OperatorId, Operator>;
+
+impl State {
+    pub(crate) fn put_operator(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &PutOperator,
+    ) -> Decision<CommandResult> {
+        let mut operator = self.check_sign_in(body, context.now)?;
+        let old = self.operators.get(&operator.id);
+        if let Some(old) = old
+            .filter(|old| old.session_key_sha256.is_none() && operator.session_key_sha256.is_none())
+            && self.format_version() >= FORMAT_RELEASE_0_3
+        {
+            // Another job with the same API key may have a secret that expires later.
+            operator.session_until = operator.session_until.max(old.session_until);
+        }
+        let is_same = old.is_some_and(|old| old.signed_in_at == operator.signed_in_at);
+        let action = match is_same {
+            true => "operator.renew",
+            false => "operator.sign-in",
+        };
+        let subject = operator_leaf_subject(&operator.id.to_string());
+        let id = operator.id;
+        self.operators.insert(id, operator);
+        self.end_own_delegations_without_role(&id, context.now);
+        self.append_leaf(context, leaf_with_subject(context, action, subject));
+        Ok(CommandResult::default())
+    }
+
+    /// Validates a sign-in without changing the state.
+    pub(crate) fn check_sign_in(&self, body: &PutOperator, now: Timestamp) -> Decision<Operator> {
+        self.check_governance_enabled()?;
+        let wire = body.operator.as_ref();
+        let wire = wire.ok_or_else(|| CommandRefusal::invalid("the command has no operator"))?;
+        let operator = Operator::try_from(wire)
+            .map_err(|error| CommandRefusal::invalid(error.full_message()))?;
+        let operator = Operator {
+            suspended: false,
+            ..operator
+        };
+        let old = self.operators.get(&operator.id);
+        if old.is_some_and(|old| old.suspended) {
+            return Err(CommandRefusal::operator_suspended());
+        }
+        if let Some(until) = self.detection.locked_out_until(&operator.id, now) {
+            return Err(CommandRefusal::operator_withheld(until));
+        }
+        let checked = operator.validate();
+        checked.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        if operator.signed_in_at > now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX)
+            || operator.session_until <= now
+        {
+            return Err(CommandRefusal::invalid("the session is not one of now"));
+        }
+        self.check_session_renewal(&operator)?;
+        self.check_api_key_use(&operator, now)?;
+        let id = SpiffeId::operator_id(self.require_trust_domain()?, &operator.id);
+        // An entry may predate the reservation of that path.
+        if self.entries.with_spiffe_id(&id).next().is_some() {
+            return Err(CommandRefusal::entry_has_operator_id(id));
+        }
+        let shown = operator_selectors(&id, &operator);
+        if self.grants.held_by(&shown, now).next().is_none() {
+            return Err(CommandRefusal::no_grant_matches());
+        }
+        if let (None, Some(person)) = (old, operator.person_selector()) {
+            let is_known = |one: &Operator| one.selectors.contains(person);
+            if self.operators.values().any(is_known) {
+                return Err(CommandRefusal::person_is_operator());
+            }
+        }
+        if old.is_none() && self.operators.len() >= OPERATORS_MAX {
+            return Err(CommandRefusal::operators_full(OPERATORS_MAX));
+        }
+        Ok(operator)
+    }
+
+    pub(crate) fn set_operator_state(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &SetOperatorState,
+    ) -> Decision<CommandResult> {
+        self.check_governance_enabled()?;
+        let id = body.id.parse::<OperatorId>();
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let Some(operator) = self.operators.get_mut(&id) else {
+            return Err(CommandRefusal::no_operator(id));
+        };
+        operator.suspended = body.suspended;
+        if body.suspended {
+            // Whoever comes back has to sign in again.
+            operator.session_until = operator.session_until.min(context.now);
+            self.void_requests_of(&id, context.now);
+        } else {
+            self.detection.end_lockout(&id);
+        }
+        let subject = operator_leaf_subject(&body.id);
+        self.append_leaf(
+            context,
+            leaf_with_subject(context, operator_state_action(body), subject),
+        );
+        Ok(CommandResult::default())
+    }
+
+    /// Ends all sessions, because a restore may have undone revocations.
+    pub(crate) fn end_all_sessions(&mut self, now: Timestamp) {
+        for operator in self.operators.values_mut() {
+            operator.session_until = operator.session_until.min(now);
+        }
+    }
+
+    /// Ends the sessions of all users of the identity provider.
+    pub(crate) fn end_sso_sessions(&mut self, now: Timestamp) {
+        let operators = self.operators.values_mut();
+        for operator in operators.filter(|one| one.person_selector().is_some()) {
+            operator.session_until = operator.session_until.min(now);
+        }
+    }
+
+    /// Removes long-inactive operators. One who returns is treated as new.
+    pub(crate) fn prune_operators(&mut self, now: Timestamp) {
+        self.operators.retain(|_, operator| {
+            operator.suspended
+                || now
+                    < operator
+                        .session_until
+                        .saturating_add(INACTIVE_OPERATOR_RETENTION)
+        });
+    }
+}
+
+/// Returns an operator's selectors: those of the last sign-in, and the one for the SVID.
+pub(crate) fn operator_selectors(id: &SpiffeId, operator: &Operator) -> Selectors {
+    let evidence = operator.selectors.iter().cloned();
+    evidence.chain(spiffe_id_selector(id)).collect()
+}
+
+pub(crate) fn operator_leaf_subject(id: &str) -> String {
+    format!("operator/{id}")
+}
+
+/// Returns the audit action for a change of an operator's state.
+pub(crate) fn operator_state_action(body: &SetOperatorState) -> &'static str {
+    match body.suspended {
+        true => "operator.suspend",
+        false => "operator.resume",
+    }
+}
+
+/// Read access to operators.
+impl State {
+    /// Returns the operator with this ID.
+    #[must_use]
+    pub fn operator(&self, id: &OperatorId) -> Option<&Operator> {
+        self.operators.get(id)
+    }
+
+    /// Iterates over all operators, ordered by ID.
+    pub fn operators(&self) -> impl ExactSizeIterator<Item = &Operator> {
+        self.operators.values()
+    }
+}

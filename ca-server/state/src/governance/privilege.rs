@@ -1,0 +1,297 @@
+//! The privilege model: what the holder of an identity can obtain, and who can obtain an identity or a secret.
+//!
+//! Every guard asks this module, so approvals, scopes, policies, brokers and Kubernetes resources agree. The answers
+//! over-approximate: they ignore expiry, the depth limit and workload selectors, because whoever controls a node
+//! controls its workloads, and an expired entry or an overdue grant can be extended. Answers depend only on replicated
+//! state, so `apply()` may use them.
+//!
+//! `edges` defines the graph, `walk` traverses it, `paths` answers the inverse question, and `guards` turns the answers
+//! into decisions. `before_format_7` preserves the decisions of older formats.
+
+mod before_format_7;
+mod edges;
+mod guards;
+mod paths;
+mod sources;
+mod svid_prefixes;
+mod walk;
+
+use std::collections::BTreeSet;
+use std::iter;
+
+use mintmark_governance::grant::{Grant, spiffe_id_selector};
+use mintmark_governance::operator::OperatorId;
+use mintmark_governance::workload_secret::WorkloadSecret;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::selector::Selectors;
+use mintmark_identity::spiffe_id::SpiffeId;
+
+pub use self::edges::{Step, Via};
+pub(crate) use self::guards::Assigner;
+pub use self::paths::{AccessPath, Origin, Target};
+pub use self::svid_prefixes::DEFAULT_SVID_PREFIX;
+pub(crate) use self::svid_prefixes::SvidPrefixes;
+use self::walk::Walk;
+use crate::State;
+use crate::governance::api_keys::api_key_sign_in_selectors;
+use crate::governance::operators::operator_selectors;
+
+/// A credential whose reach the model computes.
+#[derive(Debug, Clone, Copy)]
+pub enum Holder<'a> {
+    /// A workload with an SVID for this ID, or a node that has this ID as its own or as an alias.
+    Identity(&'a SpiffeId),
+    /// A join token, which need not exist yet.
+    JoinToken {
+        /// The SPIFFE ID that it gives its node; empty if there is none.
+        alias: &'a str,
+        /// The token's hash; empty if the server has yet to generate the token.
+        sha256: &'a [u8],
+    },
+    /// A secret of an API key, which need not exist yet.
+    ApiKey(&'a OperatorId),
+}
+
+/// Access beyond an SVID that comes with an identity or an entry.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Privilege<'a> {
+    /// The identity holds this grant.
+    Role(&'a Grant),
+    /// The identity has an entry marked `admin` or `downstream`.
+    Mark(&'a RegistrationEntry),
+    /// The entry's workloads can read this secret.
+    Secret(&'a WorkloadSecret),
+    /// Tokens in this person's name.
+    Delegation(&'a OperatorId),
+}
+
+impl Privilege<'_> {
+    /// Returns true for privileges that give control over the trust domain or a part of it.
+    #[must_use]
+    pub const fn is_role_or_mark(&self) -> bool {
+        matches!(self, Self::Role(_) | Self::Mark(_))
+    }
+}
+
+/// What a holder has from the start, or obtains with one step.
+pub(crate) struct Gain<'a> {
+    /// `None` if the step leads to no particular identity.
+    pub(crate) id: Option<SpiffeId>,
+    pub(crate) is_own: bool,
+    pub(crate) privileges: Vec<Privilege<'a>>,
+}
+
+/// The part of the graph to which a privilege is attached.
+enum Attachment<'a> {
+    /// Roles and marks apply to every SVID with the ID, whichever entry it came from.
+    Identity(SpiffeId),
+    /// Secrets and delegations apply to the workloads of one entry.
+    Entry(&'a RegistrationEntry),
+}
+
+impl State {
+    /// Iterates lazily over the identities that the holder can obtain: its own first, then the nearest.
+    pub fn identities_of<'a>(
+        &'a self,
+        holder: Holder<'_>,
+    ) -> impl Iterator<Item = SpiffeId> + use<'a> {
+        let own = self.own_ids(holder);
+        let below = Walk::down(self, &own).map(|step| step.to);
+        let mut seen = BTreeSet::new();
+        let all = own.into_iter().chain(below);
+        all.filter(move |id| !edges::is_any_exchanged_agent(id) && seen.insert(id.clone()))
+    }
+
+    /// Iterates lazily over the privileges that the holder can obtain. A privilege appears once for each way to it.
+    pub fn privileges_of<'a>(
+        &'a self,
+        holder: Holder<'_>,
+    ) -> impl Iterator<Item = Privilege<'a>> + use<'a> {
+        let steps = Walk::down(self, &self.own_ids(holder));
+        let below = steps.flat_map(|step| self.privileges_by(&step));
+        self.own_privileges(holder).into_iter().chain(below)
+    }
+
+    /// Iterates lazily over the holder's own IDs and then over every step, so that a caller can bound its work.
+    pub(crate) fn gains_of<'a>(
+        &'a self,
+        holder: Holder<'_>,
+    ) -> impl Iterator<Item = Gain<'a>> + use<'a> {
+        let named = |id: SpiffeId| Some(id).filter(|id| !edges::is_any_exchanged_agent(id));
+        let ids = self.own_ids(holder);
+        let steps = Walk::down(self, &ids).map(move |step| Gain {
+            privileges: self.privileges_by(&step),
+            is_own: false,
+            id: named(step.to),
+        });
+        let mut privileges = self.own_privileges(holder);
+        let own = ids.into_iter().map(move |id| Gain {
+            id: named(id),
+            is_own: true,
+            privileges: std::mem::take(&mut privileges),
+        });
+        own.chain(steps)
+    }
+
+    /// Returns a wanted privilege that the holder can obtain, if there is one.
+    ///
+    /// A node alias can have 100,000 entries under it, and a cluster can have 10,000 grants. The search therefore runs
+    /// in lockstep down from the holder and up from the privileges, and ends when either side is exhausted.
+    pub fn find_privilege(
+        &self,
+        holder: Holder<'_>,
+        is_wanted: impl Fn(&Privilege<'_>) -> bool,
+    ) -> Option<Privilege<'_>> {
+        let mut own_privileges = self.own_privileges(holder).into_iter();
+        if let Some(found) = own_privileges.find(|one| is_wanted(one)) {
+            return Some(found);
+        }
+        let own = self.own_ids(holder);
+        let down = Walk::down(self, &own).map(|step| {
+            let mut privileges = self.privileges_by(&step).into_iter();
+            privileges.find(|one| is_wanted(one))
+        });
+        let mut up = self.search_up(own, &is_wanted);
+        for found in down {
+            if found.is_some() {
+                return found;
+            }
+            if let Some(found) = up.next()? {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Walks up from each wanted privilege in turn. Yields one item per unit of work, which is the privilege once the
+    /// walk arrives at one of `own`.
+    fn search_up<'a>(
+        &'a self,
+        mut own: Vec<SpiffeId>,
+        is_wanted: impl Fn(&Privilege<'_>) -> bool,
+    ) -> impl Iterator<Item = Option<Privilege<'a>>> {
+        // An upward walk finds only exchangeable IDs that have an entry, and the holder's may have none yet.
+        let exchanged = own.iter().flat_map(|id| self.exchanged_agents(id));
+        let exchanged: Vec<_> = exchanged.collect();
+        own.extend(exchanged);
+        let mut privileges = self.all_privileges();
+        let (mut walk, mut current) = (Walk::up(self), None);
+        iter::from_fn(move || {
+            if let Some(step) = walk.next() {
+                return Some(current.filter(|_| own.contains(&step.from)));
+            }
+            let (privilege, attachment) = privileges.next()?;
+            if let Some(attachment) = attachment.filter(|_| is_wanted(&privilege)) {
+                current = Some(privilege);
+                match attachment {
+                    Attachment::Identity(id) => walk.visit(id),
+                    Attachment::Entry(entry) => walk.visit_entry(entry),
+                }
+            }
+            Some(None)
+        })
+    }
+
+    /// Returns the workload IDs and node names that have a role or a mark, or lead to one.
+    #[must_use]
+    pub fn ids_leading_to_roles(&self) -> BTreeSet<SpiffeId> {
+        let mut walk = Walk::up(self);
+        for (_, attachment) in self.roles_and_marks() {
+            if let Some(Attachment::Identity(id)) = attachment {
+                walk.visit(id);
+            }
+        }
+        let mut ids = walk.finish();
+        ids.retain(|id| !id.is_reserved());
+        ids
+    }
+
+    /// The IDs that the holder has without passing through an entry.
+    fn own_ids(&self, holder: Holder<'_>) -> Vec<SpiffeId> {
+        match holder {
+            Holder::Identity(id) => vec![id.clone()],
+            Holder::JoinToken { alias, sha256 } => {
+                let hash = <[u8; 32]>::try_from(sha256).ok();
+                let agents = hash.iter().flat_map(|hash| self.agent_ids_of_token(hash));
+                let alias = SpiffeId::parse(alias).ok();
+                alias.into_iter().chain(agents).collect()
+            }
+            Holder::ApiKey(key) => {
+                let domain = self.trust_domain().into_iter();
+                domain
+                    .map(|domain| SpiffeId::operator_id(domain, key))
+                    .collect()
+            }
+        }
+    }
+
+    fn own_privileges(&self, holder: Holder<'_>) -> Vec<Privilege<'_>> {
+        let mut privileges = Vec::new();
+        for id in self.own_ids(holder) {
+            let is_key = |key: &OperatorId| {
+                matches!(holder, Holder::ApiKey(_)) || self.api_keys.contains_key(key)
+            };
+            let person = id.operator().and_then(|id| self.operators.get(&id));
+            let shown = match (id.operator().filter(is_key), person) {
+                (Some(key), _) => self.api_key_selectors(&key),
+                (None, Some(person)) => operator_selectors(&id, person),
+                (None, None) => spiffe_id_selector(&id).into_iter().collect(),
+            };
+            privileges.extend(self.privileges_at(&id, &shown));
+        }
+        privileges
+    }
+
+    /// The selectors against which grants are matched after a sign-in with this key.
+    fn api_key_selectors(&self, key: &OperatorId) -> Selectors {
+        let domain = self.trust_domain();
+        let id = domain.and_then(|domain| spiffe_id_selector(&SpiffeId::operator_id(domain, key)));
+        let shown = api_key_sign_in_selectors(key).into_iter();
+        shown.chain(id).collect()
+    }
+
+    fn privileges_at(&self, id: &SpiffeId, shown: &Selectors) -> Vec<Privilege<'_>> {
+        let roles = self.grants.matching(shown).into_iter().map(Privilege::Role);
+        let marks = self.entries.marked_with_spiffe_id(id).map(Privilege::Mark);
+        roles.chain(marks).collect()
+    }
+
+    /// The privileges that come with taking one step.
+    fn privileges_by(&self, step: &Step<'_>) -> Vec<Privilege<'_>> {
+        let shown = spiffe_id_selector(&step.to).into_iter().collect();
+        let mut privileges = self.privileges_at(&step.to, &shown);
+        if let Some(entry) = step.entry() {
+            privileges.extend(self.secrets.of_entry(&entry.id).map(Privilege::Secret));
+            let people = self.delegators_of(entry).into_iter();
+            privileges.extend(people.map(Privilege::Delegation));
+        }
+        privileges
+    }
+
+    /// Every privilege, with its place in the graph. A grant that only people or API keys can hold has none, but is
+    /// still yielded so that skipping it counts as work.
+    fn all_privileges(&self) -> impl Iterator<Item = (Privilege<'_>, Option<Attachment<'_>>)> {
+        let at = |id| self.entries.get(id).map(Attachment::Entry);
+        let secrets = self.secrets().flat_map(move |secret| {
+            let ids = secret.entry_ids.iter();
+            ids.map(move |id| (Privilege::Secret(secret), at(id)))
+        });
+        let delegations = self.delegated_entries();
+        let delegations =
+            delegations.map(move |(id, person)| (Privilege::Delegation(person), at(id)));
+        self.roles_and_marks().chain(secrets).chain(delegations)
+    }
+
+    fn roles_and_marks(&self) -> impl Iterator<Item = (Privilege<'_>, Option<Attachment<'_>>)> {
+        let marks = self.entries.admin_or_downstream().map(|entry| {
+            let id = Attachment::Identity(entry.spiffe_id.clone());
+            (Privilege::Mark(entry), Some(id))
+        });
+        let roles = self.grants.iter().map(|grant| {
+            // An SVID shows a single selector.
+            let id = grant.holder_spiffe_ids().find(|_| grant.who.len() == 1);
+            (Privilege::Role(grant), id.map(Attachment::Identity))
+        });
+        marks.chain(roles)
+    }
+}

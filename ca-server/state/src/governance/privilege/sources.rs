@@ -1,0 +1,133 @@
+//! Limits on commands whose content comes from a Kubernetes resource or an import.
+//!
+//! The server or operator that relays such a command has more rights than the author of its content. The actor's
+//! `source` takes those rights away: it never grants any. Formats before 7 have no such field, so the relaying code
+//! also runs these checks before it proposes.
+
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::raft::v1::actor::Source;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
+
+use super::guards::opens_path;
+use super::{Holder, Privilege};
+use crate::State;
+use crate::core::format::FORMAT_GUARDS;
+use crate::core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
+use crate::governance::approvals::decode_action;
+
+impl State {
+    /// Returns the actor for a command with content from `source`, if the cluster's format can express that.
+    #[must_use]
+    pub fn limited_actor(&self, actor: Actor, source: Source, allow_roles: bool) -> Actor {
+        if self.format_version() < FORMAT_GUARDS {
+            return actor;
+        }
+        Actor {
+            source: source.into(),
+            allow_roles,
+            ..actor
+        }
+    }
+
+    /// Checks that `source` may create this entry, or update `existing` to it, as `apply()` does from format 7.
+    ///
+    /// # Errors
+    /// The message for the user.
+    pub fn check_limited_entry(
+        &self,
+        source: Source,
+        allow_roles: bool,
+        entry: &RegistrationEntry,
+        existing: Option<&RegistrationEntry>,
+    ) -> Result<(), String> {
+        let checked = self.check_relayed_entry(source, allow_roles, entry, existing);
+        checked.map_err(message)
+    }
+
+    /// Checks that `source` may begin or change a federation, as `apply()` does from format 7.
+    ///
+    /// # Errors
+    /// The message for the user.
+    pub fn check_limited_federation(&self, source: Source) -> Result<(), String> {
+        self.check_relayed_federation(source).map_err(message)
+    }
+
+    /// Checks that the actor's source may send this kind of command. Entries are checked individually later.
+    pub(crate) fn check_source(&self, actor: &Actor, body: &Body) -> Decision<()> {
+        if actor.source == i32::from(Source::Unspecified) || self.format_version() < FORMAT_GUARDS {
+            return Ok(());
+        }
+        let refused = || CommandRefusal::new(Refusal::NotAuthorized, "the source may not do this");
+        match (actor.source(), body) {
+            // A source that this build does not know.
+            (Source::Unspecified, _) => Err(refused()),
+            (
+                _,
+                Body::CreateEntries(_)
+                | Body::UpdateEntries(_)
+                | Body::DeleteEntries(_)
+                | Body::RemoveFederation(_),
+            )
+            | (Source::Import, Body::AppendAuthorities(_)) => Ok(()),
+            (source, Body::PutFederation(_)) => self.check_relayed_federation(source),
+            (Source::Import, Body::OpenRequest(request)) => {
+                let action = decode_action(&request.action);
+                let action = action.filter(|action| !matches!(action, Body::OpenRequest(_)));
+                self.check_source(actor, &action.ok_or_else(refused)?)
+            }
+            _ => Err(refused()),
+        }
+    }
+
+    /// An operator's import waits for the approval like any other command, but a resource has no requester.
+    fn check_relayed_federation(&self, source: Source) -> Decision<()> {
+        match source == Source::Kubernetes && self.approval_rule().is_some() {
+            true => Err(CommandRefusal::resource_federation_needs_approval()),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_relayed_entry(
+        &self,
+        source: Source,
+        allow_roles: bool,
+        entry: &RegistrationEntry,
+        existing: Option<&RegistrationEntry>,
+    ) -> Decision<()> {
+        if source == Source::Unspecified {
+            return Ok(());
+        }
+        let (id, is_new_path) = (&entry.spiffe_id, opens_path(entry, existing));
+        if is_new_path {
+            self.check_no_foreign_delegation(None, id)?;
+        }
+        if allow_roles {
+            return Ok(());
+        }
+        if entry.admin || entry.downstream || self.leads_to_role(id) {
+            return Err(match source {
+                Source::Kubernetes => CommandRefusal::resource_leads_to_role(id),
+                _ => CommandRefusal::import_leads_to_role(id),
+            });
+        }
+        let has_secret = |old: &RegistrationEntry| self.secrets.of_entry(&old.id).next().is_some();
+        if is_new_path && (existing.is_some_and(has_secret) || self.leads_to_secret(id)) {
+            return Err(CommandRefusal::source_leads_to_secret(id));
+        }
+        Ok(())
+    }
+
+    fn leads_to_secret(&self, id: &SpiffeId) -> bool {
+        let is_secret = |one: &Privilege<'_>| matches!(one, Privilege::Secret(_));
+        self.find_privilege(Holder::Identity(id), is_secret)
+            .is_some()
+    }
+}
+
+fn message(refusal: CommandRefusal) -> String {
+    let mut result = refusal.into_command_result();
+    expand_refusal_reasons(&mut result, FORMAT_GUARDS);
+    result.detail
+}

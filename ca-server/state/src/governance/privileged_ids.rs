@@ -1,0 +1,99 @@
+//! Tells each agent which of its SPIFFE IDs lead to a role or a mark, so that it withholds them from brokers.
+//!
+//! The index is derived from `privilege`, and rebuilt only after a change that can affect it. An agent's share costs a
+//! lookup for each of its parents. `apply()` never decides by it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_identity::x509pop::METHOD;
+
+use crate::State;
+use crate::core::event::{Event, StatePosition};
+use crate::entries::change_log::Change;
+
+/// The SPIFFE IDs that have or lead to a role or a mark.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PrivilegedIds {
+    all: BTreeSet<SpiffeId>,
+    /// By the parents of their entries.
+    by_parent: BTreeMap<SpiffeId, BTreeSet<SpiffeId>>,
+}
+
+impl PrivilegedIds {
+    /// Returns the parents under which the two indexes differ.
+    pub(crate) fn differing_parents<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = &'a SpiffeId> {
+        let parents = self.by_parent.keys().chain(other.by_parent.keys());
+        parents.filter(|parent| self.by_parent.get(*parent) != other.by_parent.get(*parent))
+    }
+}
+
+impl State {
+    /// Builds the index, at a cost that is proportional to its size.
+    #[must_use]
+    pub fn privileged_ids(&self) -> PrivilegedIds {
+        let all = self.ids_leading_to_roles();
+        let mut by_parent = BTreeMap::<_, BTreeSet<_>>::new();
+        for entry in all.iter().flat_map(|id| self.entries.with_spiffe_id(id)) {
+            let ids = by_parent.entry(entry.parent_id.clone()).or_default();
+            ids.insert(entry.spiffe_id.clone());
+        }
+        PrivilegedIds { all, by_parent }
+    }
+
+    /// Returns true unless an index that was correct at `position` certainly still is.
+    #[must_use]
+    pub fn may_outdate_privileged_ids(
+        &self,
+        known: &PrivilegedIds,
+        position: StatePosition,
+    ) -> bool {
+        let changes = self.change_log.changes().since(position);
+        let (Ok(mut changes), Ok(mut events)) = (changes, self.events_after(position)) else {
+            return true;
+        };
+        let matters = |entry: &RegistrationEntry| {
+            let id = &entry.spiffe_id;
+            let attests_nodes = || !self.exchanged_agents(id).is_empty();
+            entry.admin || entry.downstream || known.all.contains(id) || attests_nodes()
+        };
+        events.any(|event| *event == Event::PrivilegesChanged)
+            || changes.any(|(_, change)| match change {
+                Change::Entry { id, before, .. } => {
+                    before.as_deref().is_some_and(matters)
+                        || self.entries.get(id).is_some_and(matters)
+                }
+                // The SVID that an agent attests with leads to the agent's node aliases.
+                Change::Agent {
+                    id,
+                    selectors_before,
+                } => {
+                    let graph = self.entry_graph();
+                    let selectors = selectors_before.iter().chain(graph.selectors_of(id));
+                    let mut aliases = selectors.flat_map(|selectors| graph.aliases_of(selectors));
+                    id.path().split('/').nth(3) == Some(METHOD) && aliases.any(matters)
+                }
+            })
+    }
+
+    /// Returns the privileged IDs among the entries that an agent may serve.
+    #[must_use]
+    pub fn privileged_ids_of_agent<'a>(
+        &self,
+        index: &'a PrivilegedIds,
+        agent: &SpiffeId,
+        now: Timestamp,
+    ) -> BTreeSet<&'a SpiffeId> {
+        if index.by_parent.is_empty() {
+            return BTreeSet::new();
+        }
+        let parents = self.entry_graph().parents_of(agent, now).into_iter();
+        let lists = parents.filter_map(|parent| index.by_parent.get(parent));
+        lists.flatten().collect()
+    }
+}

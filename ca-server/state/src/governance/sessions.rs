@@ -1,0 +1,224 @@
+//! Operator sessions: their SVIDs, signing out and the erasure of names. Also audits reads on the admin socket, which
+//! bypass sessions.
+//!
+//! No operator SVID outlasts its session, and an ended session cannot be renewed. A session that several jobs share
+//! cannot be ended by any one of them. Names are stored only in sealed vault records, so erasing the record removes the
+//! name from the state. Sign-ins are recorded in `operators`.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use mintmark_governance::operator::{Operator, OperatorId};
+use mintmark_governance::role::Permission;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::raft::v1::intent::OperatorSubject;
+use mintmark_proto::mintmark::raft::v1::{
+    CommandResult, EndSession, EraseOperatorName, Intent, RecordSocketUse,
+};
+
+use crate::State;
+use crate::core::after_restore::{AfterRestore, Withdrawal};
+use crate::core::apply_context::{ApplyContext, leaf_with_subject};
+use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
+use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
+use crate::core::refusals::{CommandRefusal, Decision};
+use crate::governance::operators::operator_leaf_subject;
+
+/// TTL of an operator's SVID. Renewing it consults the identity provider again.
+pub const OPERATOR_SVID_TTL: Duration = Duration::from_hours(1);
+
+/// The name prefix of the sealed record that holds an operator's name.
+const NAME_PREFIX: &str = "operator/";
+
+/// Returns the name of the vault record that holds this operator's display name.
+#[must_use]
+pub fn operator_name_vault_record(id: &OperatorId) -> String {
+    format!("{NAME_PREFIX}{id}")
+}
+
+impl State {
+    /// Checks that an SVID is for a signed-in operator. Returns its SPIFFE ID and maximum TTL.
+    pub(crate) fn check_operator_svid(
+        &self,
+        now: Timestamp,
+        intent: &Intent,
+        subject: &OperatorSubject,
+    ) -> Decision<(SpiffeId, Duration)> {
+        let id = subject.id.parse::<OperatorId>();
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let operator = self.operator(&id);
+        let operator = operator.filter(|operator| operator.is_active(now));
+        let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
+        if intent.not_after_ms > operator.session_until.unix_millis() {
+            return Err(CommandRefusal::invalid(
+                "the SVID would outlast the session",
+            ));
+        }
+        let domain = self.require_trust_domain()?;
+        let policy = self.require_ttl_policy()?;
+        let ttl_max = policy.x509_svid_ttl_for(Some(OPERATOR_SVID_TTL));
+        Ok((SpiffeId::operator_id(domain, &id), ttl_max))
+    }
+
+    /// Checks that a renewal, which carries its session's start time, does not extend the session. A user's session
+    /// also ends when the user signs in again.
+    pub(crate) fn check_session_renewal(&self, operator: &Operator) -> Decision<()> {
+        let Some(old) = self.operator(&operator.id) else {
+            return Ok(());
+        };
+        let is_over = match old.signed_in_at.cmp(&operator.signed_in_at) {
+            Ordering::Less => false,
+            Ordering::Equal => {
+                old.session_until < operator.session_until
+                    && old.is_session_key(operator.session_key_sha256.as_ref())
+            }
+            Ordering::Greater => old.session_key_sha256.is_some(),
+        };
+        match is_over {
+            true => Err(CommandRefusal::signed_out()),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn end_session(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &EndSession,
+    ) -> Decision<CommandResult> {
+        let id = body.id.parse::<OperatorId>();
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let key = <[u8; 32]>::try_from(context.actor.key_sha256.as_slice()).ok();
+        let ends_for_all = self.format_version() < FORMAT_RELEASE_0_3;
+        let operator = self.operators.get_mut(&id);
+        let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
+        let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
+        // Jobs with one API key share a session, and none may end it for the others.
+        if operator.session_key_sha256.is_some() || ends_for_all {
+            operator.session_until = operator.session_until.min(context.now);
+        }
+        let leaf = leaf_with_subject(
+            context,
+            "operator.sign-out",
+            operator_leaf_subject(&body.id),
+        );
+        self.append_leaf(context, leaf);
+        Ok(CommandResult::default())
+    }
+
+    pub(crate) fn erase_operator_name(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &EraseOperatorName,
+    ) -> Decision<CommandResult> {
+        self.check_governance_enabled()?;
+        let id = body.id.parse::<OperatorId>();
+        let id = id.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        if !self.vault.remove_record(&operator_name_vault_record(&id)) {
+            return Err(CommandRefusal::no_operator_name(id));
+        }
+        let leaf = leaf_with_subject(
+            context,
+            "operator.erase-name",
+            operator_leaf_subject(&body.id),
+        );
+        self.append_leaf(context, leaf);
+        Ok(CommandResult::default())
+    }
+
+    pub(crate) fn record_admin_socket_use(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        body: &RecordSocketUse,
+    ) -> Decision<CommandResult> {
+        self.check_governance_enabled()?;
+        let leaf = leaf_with_subject(context, "private-socket.read", body.action.clone());
+        self.append_leaf(context, leaf);
+        Ok(CommandResult::default())
+    }
+
+    /// Removes the names of operators who have been pruned.
+    pub(crate) fn prune_operator_names(&mut self) {
+        let is_gone = |name: &str| {
+            let id = name.strip_prefix(NAME_PREFIX)?.parse().ok()?;
+            Some(!self.operators.contains_key(&id))
+        };
+        let records = self.vault.records().map(|record| &record.name);
+        let gone: Vec<String> = records
+            .filter(|name| is_gone(name) == Some(true))
+            .cloned()
+            .collect();
+        for name in gone {
+            self.vault.remove_record(&name);
+        }
+    }
+}
+
+impl ReplicatedCommand for EndSession {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Operator(&self.id)],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::EndsWithEpoch,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "operator.sign-out",
+            operator_leaf_subject(&self.id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.end_session(context, self)
+    }
+}
+
+impl ReplicatedCommand for EraseOperatorName {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server, Sender::Admin],
+            permission: Needs::Everywhere(Permission::GrantPrivileges),
+            review: Review::Exempt,
+            after_restore: AfterRestore::Replayed(&[Withdrawal::OperatorNameErasure]),
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(
+            context,
+            "operator.erase-name",
+            operator_leaf_subject(&self.id),
+        )
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.erase_operator_name(context, self)
+    }
+}
+
+impl ReplicatedCommand for RecordSocketUse {
+    fn rules(&self) -> Rules<'_> {
+        Rules {
+            min_format: FORMAT_GRANTS,
+            senders: vec![Sender::Server],
+            permission: Needs::NoRole,
+            review: Review::Exempt,
+            after_restore: AfterRestore::TakesNothingAway,
+        }
+    }
+
+    fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf {
+        leaf_with_subject(context, "private-socket.read", self.action.clone())
+    }
+
+    fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
+        state.record_admin_socket_use(context, self)
+    }
+}

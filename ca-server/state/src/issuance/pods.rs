@@ -1,0 +1,126 @@
+//! Selects the entry for a pod whose kubelet requests an SVID, on a node that may have no agent.
+//!
+//! The same entries apply as for the node's agent, if it has one. A node whose agent is banned gets no SVIDs.
+//! `ca-server` obtains the pod's and the node's selectors from Kubernetes.
+
+use std::time::Duration;
+
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::entry::RegistrationEntry;
+use mintmark_identity::selector::{Selector, Selectors};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::mintmark::raft::v1::intent::PodSubject;
+use mintmark_proto::mintmark::raft::v1::{Intent, Refusal};
+use mintmark_proto::mintmark::state::v1::Authority;
+
+use crate::State;
+use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Maximum number of node selectors per intent.
+const NODE_SELECTORS_MAX: usize = 256;
+
+/// How long an authority is in the trust bundle before it signs. Kubernetes takes up to 90 seconds to update the bundle
+/// in a pod's files.
+const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
+
+/// A pod and its node, as reported by Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScheduledPod {
+    /// The pod's selectors.
+    pub selectors: Selectors,
+    /// The ID that the node's agent has, or would have.
+    pub agent_id: SpiffeId,
+    /// The node's selectors.
+    pub node_selectors: Selectors,
+}
+
+impl State {
+    /// Returns the entry for a pod's identity. If several match, it is the one that an agent would list first.
+    #[must_use]
+    pub fn entry_for_pod(&self, pod: &ScheduledPod, now: Timestamp) -> Option<&RegistrationEntry> {
+        let with_first = |first| {
+            let entries = self.entries.with_selector(first);
+            entries.filter(move |entry| entry.selectors.first() == Some(first))
+        };
+        let entries = pod.selectors.iter().flat_map(with_first);
+        let entries = entries.filter(|entry| {
+            entry.is_live(now)
+                && !entry.store_svid
+                && entry.matches(&pod.selectors)
+                && self.is_entry_of_pod_node(&pod.agent_id, &pod.node_selectors, entry, now)
+        });
+        entries.min_by_key(|entry| (entry.created_at, &entry.id))
+    }
+
+    /// Returns true if an intent for a pod still matches its entry.
+    #[must_use]
+    pub fn is_pod_intent_current(
+        &self,
+        intent: &Intent,
+        subject: &PodSubject,
+        now: Timestamp,
+    ) -> bool {
+        let checked = self.check_pod_svid(now, intent, subject);
+        checked.is_ok_and(|(entry, _)| entry.spiffe_id.as_str() == intent.spiffe_id)
+    }
+
+    /// Validates an intent for a pod, and returns its entry and the maximum TTL of its SVID.
+    pub(crate) fn check_pod_svid(
+        &self,
+        now: Timestamp,
+        intent: &Intent,
+        subject: &PodSubject,
+    ) -> Decision<(&RegistrationEntry, Duration)> {
+        self.check_format(FORMAT_RELEASE_0_3)?;
+        let agent = self.parse_agent_id(&intent.requesting_agent)?;
+        if subject.node_selectors.len() > NODE_SELECTORS_MAX {
+            return Err(CommandRefusal::too_many_selectors(NODE_SELECTORS_MAX));
+        }
+        let selectors = subject.node_selectors.iter();
+        let selectors = selectors.map(|text| text.parse::<Selector>());
+        let selectors = selectors.collect::<Result<Selectors, _>>();
+        let selectors = selectors.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+        let entry = self.entry_at_revision(&subject.entry_id, subject.entry_revision, now)?;
+        if !self.is_entry_of_pod_node(&agent, &selectors, entry, now) {
+            let detail = format!("entry {} is not under the node of {agent}", entry.id);
+            return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
+        }
+        self.check_quorum_for_entry(now, &entry.id)?;
+        let policy = self.require_ttl_policy()?;
+        Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
+    }
+
+    /// Returns the earliest time at which pods' bundle files allow `next_authority` to replace the active one.
+    pub(crate) fn earliest_activation_for_pods(
+        &self,
+        next_authority: &Authority,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        let active = self.authorities.active(next_authority.kind())?;
+        // If the active authority is new, pods may still have certificates from an earlier one.
+        let mut authorities = self.authorities(next_authority.kind());
+        let has_pods = active.last_pod_svid_not_after_ms != 0
+            || authorities.any(|one| now.unix_millis() < one.last_pod_svid_not_after_ms);
+        if active.tainted || !has_pods {
+            return None;
+        }
+        let published = Timestamp::from_unix_millis(next_authority.published_at_ms);
+        Some(published.saturating_add(POD_BUNDLE_LEAD_TIME))
+    }
+
+    fn is_entry_of_pod_node(
+        &self,
+        agent: &SpiffeId,
+        selectors: &Selectors,
+        entry: &RegistrationEntry,
+        now: Timestamp,
+    ) -> bool {
+        let Some(attested) = self.nodes.get(agent) else {
+            return self.is_entry_under_node(agent, selectors, entry, Some(now));
+        };
+        // An attested agent has selectors that the API does not report for its node, such as its service account.
+        let known = selectors.union(&attested.selectors).cloned().collect();
+        !attested.record.banned && self.is_entry_under_node(agent, &known, entry, Some(now))
+    }
+}
