@@ -47,7 +47,7 @@ impl DaemonRole {
             );
         }
         let word = self.name();
-        format!("`mintmark doctor` there prints the command, and says why the {word} has ended")
+        format!("`mintmark doctor` there prints the command, and reports why the {word} exited")
     }
 
     /// Returns the command or instruction that stops the daemon.

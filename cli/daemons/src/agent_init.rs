@@ -86,10 +86,10 @@ struct Cluster<'a> {
 /// Runs `mintmark agent init` and returns the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
-    let manner = args.setup.run_mode();
+    let run_mode = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
-    let places = installation.agent_paths();
-    let is_there = context.host.disk.exists(&places.config).unwrap_or(false);
+    let paths = installation.agent_paths();
+    let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
     let token = join_token::read_join_token(
         args.token.as_ref(),
         args.token_file.as_deref(),
@@ -97,27 +97,27 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
         context,
     )?;
     if is_there {
-        keep(&args, &places, context).await?;
+        keep(&args, &paths, context).await?;
     } else {
-        write(&args, &installation, &places, context)?;
+        write(&args, &installation, &paths, context)?;
     }
-    context.make_directory(&places.state_dir, 0o700)?;
+    context.make_directory(&paths.state_dir, 0o700)?;
     if let Some(token) = &token {
-        context.write_secret(&places.state_dir, &places.join_token_file(), token)?;
+        context.write_secret(&paths.state_dir, &paths.join_token_file(), token)?;
     }
-    match manner {
+    match run_mode {
         RunMode::WriteFilesOnly => {
-            print_start_instructions(DaemonRole::Agent, &places.config, context).map(|()| 0)
+            print_start_instructions(DaemonRole::Agent, &paths.config, context).map(|()| 0)
         }
         RunMode::Foreground => {
             let mut serving = Box::pin(daemon::run_agent(
-                RunArgs::new(places.config.clone()),
+                RunArgs::new(paths.config.clone()),
                 context,
             ));
             tokio::select! {
                 ended = &mut serving => return ended,
-                told = Box::pin(start(&args, manner, &installation, &places, context)) => {
-                    if let Err(failure) = told {
+                reported = Box::pin(start(&args, run_mode, &installation, &paths, context)) => {
+                    if let Err(failure) = reported {
                         print_error(&failure.to_string());
                     }
                 }
@@ -125,7 +125,7 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
             serving.await
         }
         RunMode::Systemd | RunMode::Background => {
-            start(&args, manner, &installation, &places, context)
+            start(&args, run_mode, &installation, &paths, context)
                 .await
                 .map(|()| 0)
         }
@@ -133,15 +133,15 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
 }
 
 /// Reuses an existing configuration, rejecting one for a different trust domain.
-async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Result<(), Failure> {
-    let file = places.config.as_path();
+async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result<(), Failure> {
+    let file = paths.config.as_path();
     let config = node_agent::config::load(&*context.host.disk, file).map_err(|error| {
         let error = node_agent::RunError::from(error);
         Failure::from_daemon_error("MM-3016", &error).with_exit(Exit::Usage)
     })?;
     let (path, there) = (file.display(), config.trust_domain.to_string());
     if there != args.trust_domain {
-        let what = format!("{path} is there already, for an agent of {there}");
+        let what = format!("{path} already exists, for an agent of {there}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
             .with_next_step("to start over, move the file away"));
@@ -149,10 +149,10 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
     let pinned = config.trust_domain_key.map(hex::encode);
     let Some(pinned) = pinned.filter(|pinned| *pinned != pin) else {
-        print_note(&format!("{path} is there already and stays as it is"));
+        print_note(&format!("{path} already exists and is unchanged"));
         return Ok(());
     };
-    let socket = context.host.network.connect_unix(&places.admin_socket);
+    let socket = context.host.network.connect_unix(&paths.admin_socket);
     if socket.await.is_ok() {
         let what = "the agent runs, and its configuration pins another trust-domain key";
         let stop = DaemonRole::Agent.stop_command(file);
@@ -168,7 +168,7 @@ async fn keep(args: &InitArgs, places: &DaemonPaths, context: &Context) -> Resul
     }
     context.write(file, &text, 0o644)?;
     print_note(&format!(
-        "{path} pins the new trust-domain key now; the rest stays as it is"
+        "{path} pins the new trust-domain key now; the rest is unchanged"
     ));
     Ok(())
 }
@@ -249,7 +249,7 @@ fn warn_about_duplicate_name(status: &Status) {
     };
     let (id, trust_domain) = (&status.agent_id, &status.trust_domain);
     print_note(&format!(
-        "\nwarning: another machine is {name} too, so both get the identities of the entries below this name. On a server:\n\
+        "\nwarning: another machine is {name} too, so both get the identities of the entries that have this name as their parent. On a server:\n\
          if this machine replaces the other one, run `mintmark agent evict {other}`\n\
          if not, run `mintmark agent evict {id}`, then `mintmark token generate --spiffe-id spiffe://{trust_domain}/node/NAME` \
          with a new name, and the command that it prints here"

@@ -32,7 +32,7 @@ pub use self::workloads::check_attestor_dependencies;
 pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match ca_server::app::load_file(&context.host, path) {
         Ok(config) => config,
-        Err(error) => return vec![unusable(path, &error)],
+        Err(error) => return vec![invalid_config_finding(path, &error)],
     };
     let disk = &context.host.disk;
     let start = DaemonRole::Server.start_command(path);
@@ -52,20 +52,23 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         .connect_unix(&config.listen.admin_socket)
         .await
     {
-        Err(_) if is_full => findings.push(without_room().about(name)),
-        Err(error) => findings.push(down(DaemonRole::Server, path, &error).about(name)),
+        Err(_) if is_full => findings.push(disk_full_finding().about(name)),
+        Err(error) => {
+            findings.push(not_running_finding(DaemonRole::Server, path, &error).about(name))
+        }
         Ok(_probe) => {
             let channel = socket_channel(&context.host, &config.listen.admin_socket);
             let key = server_file::kek_location_hint(&config, path);
-            let mut told = check_cluster(channel, Some((path, &key)), context).await;
+            let mut reported = check_cluster(channel, Some((path, &key)), context).await;
             // Prefer local findings, which have more specific advice.
             let is_known = |one: &Finding| {
                 let same = |known: &Finding| known.id == one.id && known.severity > Severity::Ok;
                 one.about == name && findings.iter().any(same)
             };
-            told.retain(|one| !is_known(one));
+            reported.retain(|one| !is_known(one));
             findings.extend(
-                told.into_iter()
+                reported
+                    .into_iter()
                     .map(|one| one.about_unless_cluster_wide(name)),
             );
         }
@@ -77,7 +80,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
 pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match node_agent::config::load(&*context.host.disk, path) {
         Ok(config) => config,
-        Err(error) => return vec![unusable(path, &error).about("agent")],
+        Err(error) => return vec![invalid_config_finding(path, &error).about("agent")],
     };
     let disk = &*context.host.disk;
     let private = [config.keys_dir.clone(), config.admin_socket_path.clone()];
@@ -90,7 +93,8 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let socket = &config.admin_socket_path;
     if let Err(error) = context.host.network.connect_unix(socket).await {
         let denied = denied_agent::finding(path, &context.host);
-        findings.push(denied.unwrap_or_else(|| down(DaemonRole::Agent, path, &error)));
+        findings
+            .push(denied.unwrap_or_else(|| not_running_finding(DaemonRole::Agent, path, &error)));
     } else {
         let restart = DaemonRole::Agent.restart_command(path);
         let mut client = AgentAdminClient::new(socket_channel(&context.host, socket));
@@ -113,26 +117,29 @@ fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
     ]
 }
 
-fn unusable(path: &Path, error: &dyn std::error::Error) -> Finding {
+fn invalid_config_finding(path: &Path, error: &dyn std::error::Error) -> Finding {
     let first = mintmark_runtime::error_text::describe_with_causes(error);
     Finding::new("configuration", Severity::Critical, first)
         .with_reason("the daemon does not start with it")
         .fix(format!("mintmark config check {}", quote_path(path)))
 }
 
-fn down(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
+fn not_running_finding(role: DaemonRole, path: &Path, error: &std::io::Error) -> Finding {
     if error.kind() == std::io::ErrorKind::PermissionDenied {
-        let what = format!("the {} was not asked: its socket is private", role.name());
+        let what = format!(
+            "the {} was not checked: permission denied on its admin socket",
+            role.name()
+        );
         return Finding::new("running", Severity::Warning, what).fix("sudo mintmark doctor");
     }
     let what = format!("the {} does not run", role.name());
     Finding::new("running", Severity::Critical, what)
-        .with_reason("it is configured, but nobody answers at its private socket")
+        .with_reason("it is configured, but nothing listens on its admin socket")
         .fix(role.start_command(path))
 }
 
 /// Returns the finding for a server that is stopped because its disk is full.
-fn without_room() -> Finding {
+fn disk_full_finding() -> Finding {
     let what = "the server does not run, because its disk is full";
     Finding::new("running", Severity::Critical, what)
         .fix("free some space first: the finding `disk-space` says how")

@@ -164,10 +164,10 @@ fn kind_of(
             // The keys may be missing because the file is not valid TOML or YAML.
             parse::<IgnoredAny>(&text, ConfigFormat::from_path(path), path)
                 .map_err(|error| refused(&error))?;
-            let what = format!("{} may be a server's or an agent's", path.display());
+            let what = format!("{} could configure a server or an agent", path.display());
             Err(Failure::new("MM-3521", Exit::Usage, what)
-                .with_reason("it has no key that only one of them knows")
-                .with_next_step("say which with --kind server or --kind agent"))
+                .with_reason("it has no key that is specific to either")
+                .with_next_step("specify --kind server or --kind agent"))
         }
     }
 }

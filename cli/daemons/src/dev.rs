@@ -202,7 +202,7 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.awaited_external_servers() {
         Some(missing) => failure.with_reason(format!("{limit}: {missing}")).with_next_step(
-            "start them again (`mintmark server run --config FILE`), then this cluster; or begin a new one with another --dir",
+            "start them again (`mintmark server run --config FILE`), then this cluster; or create a new one with another --dir",
         ),
         None => failure.with_reason(limit).with_next_step(format!(
             "look at {}",
@@ -277,10 +277,10 @@ fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
 
 /// Returns the path of a private directory. In the shared temporary directory there is no intermediate directory,
 /// because the first user to create it would own it and could substitute another cluster.
-fn temporary_directory(runtime: Option<PathBuf>, everybodys: &Path, tag: &str) -> PathBuf {
+fn temporary_directory(runtime: Option<PathBuf>, shared: &Path, tag: &str) -> PathBuf {
     match runtime {
         Some(ours) => ours.join("mintmark").join(format!("dev-{tag}")),
-        None => everybodys.join(format!("mintmark-dev-{tag}")),
+        None => shared.join(format!("mintmark-dev-{tag}")),
     }
 }
 
@@ -373,11 +373,11 @@ mod tests {
 
     #[test]
     fn nothing_of_a_temporary_cluster_lies_in_a_folder_that_others_may_own() {
-        let everybodys = Path::new("/tmp");
-        let root = temporary_directory(None, everybodys, "00ff");
-        assert_eq!(root.parent(), Some(everybodys));
+        let shared = Path::new("/tmp");
+        let root = temporary_directory(None, shared, "00ff");
+        assert_eq!(root.parent(), Some(shared));
         let ours = PathBuf::from("/run/user/7");
-        let root = temporary_directory(Some(ours.clone()), everybodys, "00ff");
+        let root = temporary_directory(Some(ours.clone()), shared, "00ff");
         assert!(root.starts_with(ours));
     }
 }

@@ -28,39 +28,39 @@ pub use self::args::InitArgs;
 /// Runs `mintmark init` and returns the exit code.
 pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
     args.setup.check_root_privileges()?;
-    let manner = args.setup.run_mode();
+    let run_mode = args.setup.run_mode();
     let installation = Installation::new(args.setup.dir.as_deref());
-    let places = installation.server_paths();
-    let is_there = context.host.disk.exists(&places.config).unwrap_or(false);
+    let paths = installation.server_paths();
+    let is_there = context.host.disk.exists(&paths.config).unwrap_or(false);
     let token = token(&args, !is_there, context)?;
     if is_there {
-        let stays = match existing_config::reconcile_existing_config(&args, &places, context)? {
-            true => "only whom the server joins has changed in it",
-            false => "stays as it is",
+        let stays = match existing_config::reconcile_existing_config(&args, &paths, context)? {
+            true => "only its join target was updated",
+            false => "it is unchanged",
         };
-        let file = places.config.display();
-        print_note(&format!("{file} is there already: {stays}"));
+        let file = paths.config.display();
+        print_note(&format!("{file} already exists: {stays}"));
     } else {
         let answers = InitAnswers::collect(&args, context).await?;
-        server_config_file::write_server_config(&answers, &places, manner, context)?;
+        server_config_file::write_server_config(&answers, &paths, run_mode, context)?;
     }
     // The token can be replaced until the server has joined, and is not read after that.
     if let Some(token) = token {
-        context.write_secret(&places.state_dir, &places.join_token_file(), &token)?;
+        context.write_secret(&paths.state_dir, &paths.join_token_file(), &token)?;
     }
     let report = InitReport {
         args: &args,
         installation: &installation,
         context,
     };
-    match manner {
+    match run_mode {
         RunMode::WriteFilesOnly => {
-            print_start_instructions(DaemonRole::Server, &places.config, context).map(|()| 0)
+            print_start_instructions(DaemonRole::Server, &paths.config, context).map(|()| 0)
         }
-        RunMode::Foreground => in_foreground(&report, &places).await,
+        RunMode::Foreground => in_foreground(&report, &paths).await,
         RunMode::Systemd | RunMode::Background => {
             let mut service =
-                StartingDaemon::start(DaemonRole::Server, manner, &places, context).await?;
+                StartingDaemon::start(DaemonRole::Server, run_mode, &paths, context).await?;
             service.wait_until_ready(args.setup.wait).await?;
             report.print_ready(service.pid()).await.map(|()| 0)
         }
@@ -94,15 +94,16 @@ async fn in_foreground(report: &InitReport<'_>, paths: &DaemonPaths) -> Result<u
     }
     let run = ServerCommand::Run(RunArgs::new(paths.config.clone()));
     let mut serving = Box::pin(daemon::run(run, context));
-    let telling = async {
-        let manner = RunMode::Foreground;
-        let mut service = StartingDaemon::start(DaemonRole::Server, manner, paths, context).await?;
+    let reporting = async {
+        let run_mode = RunMode::Foreground;
+        let mut service =
+            StartingDaemon::start(DaemonRole::Server, run_mode, paths, context).await?;
         service.wait_until_ready(report.args.setup.wait).await?;
         report.print_ready(None).await
     };
     tokio::select! {
         ended = &mut serving => return ended,
-        told = Box::pin(telling) => if let Err(failure) = told {
+        reported = Box::pin(reporting) => if let Err(failure) = reported {
             print_error(&failure.to_string());
         }
     }

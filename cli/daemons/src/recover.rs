@@ -58,18 +58,18 @@ async fn from_survivor(
     let found = restore::inspect_survivor(&context.host, config).await;
     let found = found.map_err(|error| restore_failure(&error))?;
     let (state, lost) = (&found.state, &args.lost);
-    let told = lost.read_log_copy(state.audit_size(), &BTreeMap::new(), context)?;
+    let period = lost.read_log_copy(state.audit_size(), &BTreeMap::new(), context)?;
     if !args.force {
         let checked =
             check_no_server_runs(context, state, config, found.pin, Some(found.node_id)).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
     if lost.is_dry_run() {
-        lost.print_dry_run(told.as_ref(), state, context)?;
+        lost.print_dry_run(period.as_ref(), state, context)?;
         return Ok(None);
     }
     let denials = lost.denials_to_repeat(
-        told.as_ref(),
+        period.as_ref(),
         state.last_command_time(),
         api_key_ids(state),
         context,
@@ -93,20 +93,20 @@ pub async fn confirm_restore(
         .map_or(status.started_at_ms, |hold| hold.since_ms);
     let channel = context.args.connect_server(&context.host).await?;
     let size = status.audit_size;
-    let told = lost_denials_args
+    let period = lost_denials_args
         .read_log_copy_with_server(channel.clone(), size, context)
         .await?;
-    let keys = match told {
+    let keys = match period {
         Some(_) => Vec::new(),
         None => keys_at(channel).await?,
     };
     if lost_denials_args.is_dry_run() {
-        let denials = lost_denials_args.selected_denials(told.as_ref(), context)?;
+        let denials = lost_denials_args.selected_denials(period.as_ref(), context)?;
         let manual = preview(client, denials).await?;
-        return lost_denials_args.print_summary(told.as_ref(), &manual, keys.len(), context);
+        return lost_denials_args.print_summary(period.as_ref(), &manual, keys.len(), context);
     }
     let since = Timestamp::from_unix_millis(since);
-    let denials = lost_denials_args.denials_to_repeat(told.as_ref(), since, keys, context)?;
+    let denials = lost_denials_args.denials_to_repeat(period.as_ref(), since, keys, context)?;
     let denials = denials.into_iter().map(wire::LostDenial::from);
     let asked = wire::ConfirmRestoreRequest {
         denials: denials.collect(),
@@ -120,7 +120,7 @@ pub async fn confirm_restore(
         "epoch": confirmed.epoch => label("epoch");
         "applied_denials": applied => label("denials"), text(format!("{applied} repeated"));
     };
-    let next = "agents return by themselves: see `mintmark agent list`";
+    let next = "agents reconnect automatically: see `mintmark agent list`";
     context
         .output
         .print_record(&with_remaining_steps(result, &left, next))

@@ -243,7 +243,7 @@ impl<'a> StartingDaemon<'a> {
                     self.role.name()
                 );
                 return Err(Failure::new("MM-3512", Exit::Timeout, what)
-                    .with_reason("it goes on trying")
+                    .with_reason("it is still retrying")
                     .with_next_step(format!("see what it waits for: {}", self.log_line())));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -341,19 +341,19 @@ mod tests {
     #[test]
     fn the_units_run_the_files_that_are_written() {
         let installation = mintmark_client::installation::Installation::new(None);
-        for (role, places) in [
+        for (role, paths) in [
             (DaemonRole::Server, installation.server_paths()),
             (DaemonRole::Agent, installation.agent_paths()),
         ] {
-            let start = format!("ExecStart={}", role.start_command(&places.config));
+            let start = format!("ExecStart={}", role.start_command(&paths.config));
             let unit = unit_text(role);
             assert!(unit.lines().any(|line| line == start), "{start}");
-            let state = places.state_dir.strip_prefix("/var/lib").unwrap().display();
+            let state = paths.state_dir.strip_prefix("/var/lib").unwrap().display();
             assert!(
                 unit.contains(&format!("StateDirectory={state}\n")),
                 "{state}"
             );
-            let folder = places.admin_socket.parent().unwrap();
+            let folder = paths.admin_socket.parent().unwrap();
             let folder = folder.strip_prefix("/run").unwrap().display();
             assert!(
                 unit.contains(&format!("RuntimeDirectory={folder}")),

@@ -44,7 +44,7 @@ pub async fn check_cluster(
     if is_frozen(channel.clone()).await {
         let seconds = HEALTH_CHECK_TIMEOUT.as_secs();
         let what =
-            format!("it does not answer: it accepts connections, but sent nothing for {seconds} s");
+            format!("it is unresponsive: it accepts connections, but sent nothing for {seconds} s");
         return vec![Finding::new("running", Severity::Critical, what).fix(restart)];
     }
     let mut client = ClusterClient::new(channel.clone());

@@ -162,7 +162,7 @@ impl Finding {
 
 /// The advice for a key-encryption key that is missing on another machine.
 pub(crate) const KEK_LOCATION_HINT: &str =
-    "run `mintmark doctor` on that machine: it says where the key belongs";
+    "run `mintmark doctor` on that machine: it shows where the key belongs";
 
 /// The subject of a finding that is the same on every server.
 pub(crate) const CLUSTER_SUBJECT: &str = "cluster";
@@ -190,7 +190,7 @@ pub fn report_findings(
 fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
     let mut sorted = findings;
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    let mut told: Vec<Finding> = Vec::new();
+    let mut unique: Vec<Finding> = Vec::new();
     for finding in sorted {
         let is_of_one =
             finding.about == CLUSTER_SUBJECT || MEASURED_FINDING_IDS.contains(&finding.id);
@@ -198,11 +198,11 @@ fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
             let is_about_it = (known.id, &known.about) == (finding.id, &finding.about);
             is_about_it && (is_of_one || known.what == finding.what)
         };
-        if !told.iter().any(is_same) {
-            told.push(finding);
+        if !unique.iter().any(is_same) {
+            unique.push(finding);
         }
     }
-    told
+    unique
 }
 
 fn print_findings(findings: &[Finding], context: &Context) -> Result<(), Failure> {

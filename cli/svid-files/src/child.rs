@@ -32,7 +32,7 @@ const FORWARDED_SIGNALS: [(Signal, SignalKind, bool); 7] = [
 ];
 
 /// Runs the command and returns its exit code, or 128 + the signal number if it was killed.
-pub async fn run_child(
+pub(crate) async fn run_child(
     mut command: Command,
     program: &str,
     disk: &dyn Disk,
@@ -107,7 +107,7 @@ fn advice(program: &str, kind: std::io::ErrorKind, disk: &dyn Disk) -> String {
         (NotFound | PermissionDenied, false) => {
             format!("install it, or write its path, such as ./{program}")
         }
-        _ => "if it is a script, let it begin with a line such as #!/bin/sh".to_owned(),
+        _ => "if it is a script, start it with a line such as #!/bin/sh".to_owned(),
     }
 }
 

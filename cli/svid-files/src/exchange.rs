@@ -136,7 +136,7 @@ impl ExchangeArgs {
             return match RemoteCluster::from_args_or_context(&context.args, host)? {
                 Some(remote) if remote.cluster.is_some() => remote.connect_as(None, host).await,
                 Some(_) => {
-                    let what = "nothing says which servers belong to the cluster";
+                    let what = "the servers cannot be authenticated without a pin";
                     Err(Failure::new("MM-3670", Exit::Usage, what).with_next_step(
                         "add --trust-domain and --pin, as in the line that `mintmark context invite` prints on a server",
                     ))
@@ -148,7 +148,7 @@ impl ExchangeArgs {
         let servers = servers.map(|text| parse_address_flag("--server", text, DEFAULT_API_PORT));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let Some(remote) = RemoteCluster::from_addresses(&context.args)? else {
-            let what = "there is no server to ask";
+            let what = "no server was specified";
             return Err(Failure::new("MM-3670", Exit::Usage, what)
                 .with_next_step("name one with --server HOST:PORT, or set MINTMARK_SERVER"));
         };
@@ -219,9 +219,7 @@ impl TokenExchange<'_> {
                     until = svid.svid_or_token_expiry;
                     complaints.reset();
                 }
-                Err(failure) => {
-                    complaints.warn_once(&failure, "trying again; the files stay as they are")
-                }
+                Err(failure) => complaints.warn_once(&failure, "retrying; the files are unchanged"),
             }
         }
     }

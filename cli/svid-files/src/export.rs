@@ -1,7 +1,7 @@
 //! `mintmark export`: maintains certificate files for services that do not support the Workload API.
 //!
 //! One process can serve many services, each with its own directory and reload method. Flags define one export, and a
-//! configuration file defines any number using the same names. `svid_files` replaces the files and notifies the
+//! configuration file defines any number using the same names. `svid_file_updater` replaces the files and notifies the
 //! services.
 
 use std::path::{Path, PathBuf};
@@ -154,7 +154,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     }
     for failure in &failures {
         print_note(&format!(
-            "{failure}\nthe other exports go on without this one"
+            "{failure}\nthe other exports continue without this one"
         ));
     }
     check_directories(&targets)?;
@@ -305,7 +305,7 @@ impl SvidFileExportSpec {
         let is_handed_over = path.starts_with("/dev/fd") || path.starts_with("/proc/self/fd");
         let disk = &context.host.disk;
         if disk.exists(path).unwrap_or(false) && !disk.is_file(path) && !is_handed_over {
-            return Err(unusable("it is no regular file"));
+            return Err(unusable("it is not a regular file"));
         }
         let text = context.read_text(path)?;
         if matches!(context.host.disk.mode_if_exposed(path), Ok(Some(_))) {

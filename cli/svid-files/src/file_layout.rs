@@ -114,7 +114,7 @@ impl FileLayout {
     /// # Errors
     ///
     /// Fails like [`Self::selected_identities`].
-    pub fn digest(&self, update: &X509Update) -> Result<[u8; 32], Failure> {
+    pub(crate) fn digest(&self, update: &X509Update) -> Result<[u8; 32], Failure> {
         let chosen = self.selected_identities(update)?.into_iter();
         let files = chosen.flat_map(|identity| basic(identity, "", MODE_SECRET));
         let mut digest = Sha256::new();

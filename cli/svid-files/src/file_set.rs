@@ -86,7 +86,10 @@ pub fn replace_file_set(
 }
 
 /// Removes all files ever published here, most importantly keys. Returns true if there were any.
-pub fn remove_file_set(location: FileSetLocation<'_>, context: &Context) -> Result<bool, Failure> {
+pub(crate) fn remove_file_set(
+    location: FileSetLocation<'_>,
+    context: &Context,
+) -> Result<bool, Failure> {
     let is_own = |folder: &String| folder.ends_with(&own_ending());
     let in_force = location.in_force(context)?;
     // Another process may maintain files here for a different identity.

@@ -132,7 +132,7 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     } else if folder.parent().is_some_and(is_foreign) {
         // Another user could redirect the path to a root-owned file with the same name.
         return Err((
-            format!("others can change the way to {shown}"),
+            format!("other users can redirect the path to {shown}"),
             ALTERNATIVES_HINT,
         ));
     }
@@ -157,7 +157,7 @@ async fn run(
     limit: Duration,
 ) -> Result<(), Failure> {
     let failed = |why: String| {
-        let what = format!("`{line}` did not take the new certificate");
+        let what = format!("`{line}` failed to load the new certificate");
         Failure::new("MM-3432", Exit::Failure, what)
             .with_reason(why)
             .with_next_step("run it by hand to see what is wrong")

@@ -122,7 +122,7 @@ async fn fetch(
             Ok((session.read(path, field).await?, None))
         }
         (SecretSource::OpenBao { .. }, None) => {
-            let what = "nobody has logged in to OpenBao";
+            let what = "not logged in to OpenBao";
             Err(Failure::new("MM-3752", Exit::Failure, what))
         }
         (SecretSource::Cluster(name), _) => {
@@ -144,7 +144,7 @@ fn environment_value<'a>(
             binding.variable
         );
         return Err(Failure::new("MM-3750", Exit::Usage, what)
-            .with_reason("it has a zero byte")
+            .with_reason("it contains a NUL byte")
             .with_next_step("use --secret-file instead of --secret"));
     }
     Ok(OsStr::from_bytes(value.expose()))

@@ -99,7 +99,7 @@ impl<'a> SvidFileUpdater<'a> {
 
     /// Retries even if the first write fails, for use when other targets share the process.
     #[must_use]
-    pub fn retry_first_write(mut self) -> Self {
+    pub(crate) fn retry_first_write(mut self) -> Self {
         self.retry_first_write = true;
         self
     }
@@ -133,7 +133,7 @@ impl<'a> SvidFileUpdater<'a> {
     /// # Errors
     ///
     /// Fails if the identity does not arrive in time, or on any error that waiting cannot fix.
-    pub async fn write_once(
+    pub(crate) async fn write_once(
         mut self,
         mut events: Watch<X509Context>,
         time_limit: Duration,

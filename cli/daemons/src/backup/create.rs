@@ -21,7 +21,7 @@ fn check_recipient(text: &str) -> Result<(), Failure> {
         Failure::new(
             "MM-3556",
             Exit::Usage,
-            format!("{text:?} is not a key to encrypt for"),
+            format!("{text:?} is not a valid age recipient"),
         )
         .with_cause(&error)
     })

@@ -24,7 +24,7 @@ pub fn keygen(
             .with_next_step("choose another name"));
     }
     let failed = |error: &dyn std::error::Error| {
-        Failure::new("MM-3000", Exit::Failure, "no key can be made").with_cause(error)
+        Failure::new("MM-3000", Exit::Failure, "cannot generate a key").with_cause(error)
     };
     let identity = AgeIdentity::generate(&*context.host.entropy).map_err(|error| failed(&error))?;
     let recipient = identity.recipient().to_string();
@@ -36,13 +36,13 @@ pub fn keygen(
     let text = match &passphrase {
         None => text,
         Some(passphrase) => {
-            let sealed = encrypt(text.as_bytes(), passphrase, &*context.host.entropy);
+            let sealed = encrypt(text.as_bytes(), passphrase);
             sealed.map_err(|error| failed(&error))?
         }
     };
     context.write(file, &text, MODE_SECRET)?;
     print_note(
-        "keep this file away from the servers: with a backup it gives every key of the cluster",
+        "keep this file away from the servers: together with a backup, it exposes every key of the cluster",
     );
     print_note(
         "keep it with the `join pin` that `mintmark cluster status` shows: `--pin` then proves that a backup is of your cluster",

@@ -150,8 +150,8 @@ impl LostDenialsArgs {
         };
         let mut leaves = ServerLeafReader::new(channel, log_size);
         let known = async |index| leaves.get(index).await.map_err(ComparisonFailure);
-        let told = log_copy::read_log_copy_after_fork(context.open(path)?, known).await;
-        told.map(Some).map_err(|failure| failure.0)
+        let period = log_copy::read_log_copy_after_fork(context.open(path)?, known).await;
+        period.map(Some).map_err(|failure| failure.0)
     }
 
     fn wants(&self, now: Timestamp) -> impl Fn(DenialKind, Timestamp) -> bool + '_ {
@@ -165,7 +165,7 @@ impl LostDenialsArgs {
         lost_period: Option<&LostPeriod>,
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
-        let denials = lost_period.map(|told| told.denials(self.wants(context.now())));
+        let denials = lost_period.map(|period| period.denials(self.wants(context.now())));
         Ok(denials
             .transpose()
             .map_err(log_copy_failure)?
@@ -195,17 +195,17 @@ impl LostDenialsArgs {
         api_key_count: usize,
         context: &Context,
     ) -> Result<(), Failure> {
-        let Some(told) = lost_period else {
+        let Some(period) = lost_period else {
             return self.print_summary_without_copy(api_key_count, context);
         };
         let wants = self.wants(context.now());
-        let mut rows = groups(&told.denials(&wants).map_err(log_copy_failure)?, YES);
+        let mut rows = groups(&period.denials(&wants).map_err(log_copy_failure)?, YES);
         for row in &mut rows {
             let is_of_row = |one: &&LostDenial| one.kind().map(DenialKind::name) == Some(row.kind);
             row.by_hand = describe_manual_denials(manual.iter().filter(is_of_row));
         }
         // An unreadable denial does not matter if its kind is skipped.
-        let skipped = told.denials(|kind, at| !wants(kind, at));
+        let skipped = period.denials(|kind, at| !wants(kind, at));
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
         context
             .output
@@ -229,7 +229,7 @@ impl LostDenialsArgs {
         if api_key_count > 0 {
             if !keeps_keys {
                 print_note(&format!(
-                    "all API keys ({api_key_count}) would be revoked, because nobody can tell which ones were. To keep them, add `--skip keys`"
+                    "all API keys ({api_key_count}) would be revoked, because it is unknown which ones were. To keep them, add `--skip keys`"
                 ));
             }
             rows.push(DenialGroup {
@@ -255,7 +255,7 @@ impl LostDenialsArgs {
         context: &Context,
     ) -> Result<Vec<LostDenial>, Failure> {
         let now = context.now();
-        let Some(told) = lost_period else {
+        let Some(period) = lost_period else {
             print_note(&format!(
                 "bans, evictions, deletions and revocations between {known_until} and {now} are forgotten"
             ));
@@ -263,7 +263,7 @@ impl LostDenialsArgs {
                 return Ok(Vec::new());
             }
             print_note(&format!(
-                "nobody can tell which API keys were revoked in that time, so all {} are: make new ones with `mintmark key create`",
+                "it is unknown which API keys were revoked in that period, so all {} are revoked: create new ones with `mintmark key create`",
                 api_key_ids.len()
             ));
             return Ok(api_key_ids
@@ -271,12 +271,12 @@ impl LostDenialsArgs {
                 .map(|key| LostDenial::api_key_revocation(key))
                 .collect());
         };
-        if let Some(until) = told.until {
+        if let Some(until) = period.until {
             print_note(&format!(
                 "the copy of the audit log ends at {until}: denials after that are forgotten"
             ));
         }
-        let denials = told.denials(self.wants(now)).map_err(log_copy_failure)?;
+        let denials = period.denials(self.wants(now)).map_err(log_copy_failure)?;
         let groups = groups(&denials, YES);
         let groups = groups.iter().filter(|group| group.applied == YES);
         let counts: Vec<_> = groups

@@ -55,7 +55,7 @@ impl BackupFileArgs {
     }
 
     fn keys(&self, context: &Context) -> Result<Vec<AgeIdentity>, Failure> {
-        let what = || format!("{} holds no key for backups", self.identity.display());
+        let what = || format!("{} contains no backup key", self.identity.display());
         let content = Zeroizing::new(context.read(&self.identity)?);
         let content = match passphrase::is_encrypted(&content) {
             true => self
@@ -120,6 +120,6 @@ pub async fn verify(args: BackupFileArgs, context: &Context) -> Result<(), Failu
         "agents": state.agent_records().len() => label("agents");
         "audit_size": head.audit_size => label("audit log"), text(format!("{} leaves", head.audit_size));
         "trust_domain_key_pin": hex::encode(verified.pin) => label("sealed by");
-        _: "all of it can be read and hashes to its seal" => label("verified");
+        _: "the whole file is readable and matches its seal" => label("verified");
     })
 }

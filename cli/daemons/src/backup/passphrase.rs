@@ -66,7 +66,7 @@ impl NewPassphraseArgs {
         }
         let first = ask("passphrase")?;
         if *ask("again")? != *first {
-            return Err(unusable("the two are not the same"));
+            return Err(unusable("the passphrases do not match"));
         }
         Ok(Some(first))
     }
@@ -95,7 +95,7 @@ fn unusable(why: &str) -> Failure {
 fn ask(what: &str) -> Result<Zeroizing<String>, Failure> {
     if !io::stdin().is_terminal() {
         return Err(unusable(
-            "the key needs one, and standard input is no terminal",
+            "the key needs one, and standard input is not a terminal",
         ));
     }
     let line = prompt_hidden(what, LENGTH_MAX).map_err(|error| unusable(&error.to_string()))?;

@@ -45,9 +45,9 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         verified,
         last_leaves,
     } = backup.verify().await?;
-    let told = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
+    let period = lost.read_log_copy(verified.state.audit_size(), &last_leaves, context)?;
     if backup.pin.is_none() {
-        check_origin(&verified, &config, told.as_ref())?;
+        check_origin(&verified, &config, period.as_ref())?;
     }
     let restorable =
         restore::check_trust_domain(verified, &config).map_err(|error| restore_failure(&error))?;
@@ -56,11 +56,11 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
         let checked = check_no_server_runs(context, state, &config, *pin, None).await;
         checked.or_else(|refusal| lost.refuse_unless_dry_run(refusal))?;
     }
-    let is_superseded = warn_of_later_authority(state, told.as_ref());
+    let is_superseded = warn_of_later_authority(state, period.as_ref());
     if let Some(notice) = restore_notice(state, is_superseded, context.now()) {
         print_note(&notice);
     }
-    let taken_epoch = told.as_ref().map_or(0, |told| told.last_epoch);
+    let taken_epoch = period.as_ref().map_or(0, |period| period.last_epoch);
     if taken_epoch != 0 {
         print_note(
             "the cluster was restored before, after this backup was made. The `by hand` lines of that restore still apply",
@@ -69,10 +69,10 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
     // point.
     if lost.is_dry_run() {
-        return lost.print_dry_run(told.as_ref(), state, context);
+        return lost.print_dry_run(period.as_ref(), state, context);
     }
     let denials = lost.denials_to_repeat(
-        told.as_ref(),
+        period.as_ref(),
         state.last_command_time(),
         api_key_ids(state),
         context,
@@ -116,14 +116,13 @@ fn check_origin(
                  the right one, add --pin {pin}"
             )));
     }
-    if config.join.is_some() || lost_period.is_some_and(|told| told.overlaps_known_log) {
+    if config.join.is_some() || lost_period.is_some_and(|period| period.overlaps_known_log) {
         return Ok(());
     }
     let what = "nothing here shows that this backup is of your cluster";
     Err(Failure::new("MM-3634", Exit::Usage, what)
         .with_reason(format!(
-            "the trust-domain key with the pin {pin} sealed it, and anybody who knows the public key for backups can \
-             make one of another cluster"
+            "the trust-domain key with the pin {pin} sealed it, and an attacker who knows the backup public key can create a backup of another cluster"
         ))
         .with_next_step(format!(
             "compare the pin with `trust_domain_key` in the configuration of an agent, or `join.pin` in that of a \
@@ -133,12 +132,12 @@ fn check_origin(
 
 /// Warns if agents may hold SVIDs that the restored cluster cannot verify, and returns true if so.
 fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) -> bool {
-    let later = lost_period.and_then(|told| told.last_activated_authority.as_ref());
+    let later = lost_period.and_then(|period| period.last_activated_authority.as_ref());
     let later = later.filter(|later| state.authority(&later.id).is_none());
     if let Some(later) = later {
         print_note(&format!(
             "the backup is older than authority {}, which has signed since {}. The restored server accepts what it \
-             signed once an agent has told it about the authority",
+             signed once an agent has period it about the authority",
             later.id, later.at
         ));
     }

@@ -29,7 +29,7 @@ pub fn print_restore_report(
         "trust_domain_key_pin": hex::encode(report.pin) => label("join pin");
     };
     let next = format!(
-        "start the server with `{}`, then let others join with `mintmark token server`. Agents return by themselves",
+        "start the server with `{}`, then let others join with `mintmark token server`. Agents reconnect automatically",
         DaemonRole::Server.start_command(config)
     );
     context

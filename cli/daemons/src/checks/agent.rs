@@ -23,7 +23,7 @@ fn unregistered_broker(status: &Status) -> Option<Finding> {
     let id = status.unregistered_brokers.first()?;
     let node = status.node_names.first().unwrap_or(&status.agent_id);
     let what = format!(
-        "the configuration names the broker {id}, but no entry gives that identity on this machine"
+        "the configuration names the broker {id}, but no entry registers that identity on this node"
     );
     let finding = Finding::new("brokers", Severity::Warning, what)
         .with_reason("the agent refuses the broker, so its workloads get no identities")
@@ -40,31 +40,29 @@ pub async fn check_attestation_evidence(attestor: &dyn NodeAttestor) -> Finding 
     match attestor.payload().await {
         Ok(_) => Finding::ok(
             "evidence",
-            format!("it has what it needs to attest by {method}"),
+            format!("the evidence for {method} attestation is available"),
         ),
         Err(error) => Finding::new("evidence", Severity::Critical, error.to_string())
-            .with_reason(
-                "the agent cannot attest, and gets no SVID when its present one has expired",
-            )
+            .with_reason("the agent cannot attest, and gets no SVID after its current one expires")
             .fix("docs/node-attestation.md shows what the agent's pod needs"),
     }
 }
 
 fn check_connected(status: &Status) -> Finding {
     if status.connected {
-        return Finding::ok("connected", format!("{} answers", status.server));
+        return Finding::ok("connected", format!("connected to {}", status.server));
     }
     let what = match status.last_update_ms {
-        0 => "no server has answered yet".to_owned(),
+        0 => "no server has been reachable yet".to_owned(),
         at => format!(
-            "no server has answered since {}",
+            "no server has been reachable since {}",
             Timestamp::from_unix_millis(at)
         ),
     };
     Finding::new("connected", Severity::Warning, what)
         .with_reason("workloads keep their identities until these expire, and new ones get none")
         .fix(
-            "run `mintmark doctor` on a server: it says which servers to start; if all run, see to the network between",
+            "run `mintmark doctor` on a server: it reports which servers to start; if all are running, check the network to them",
         )
 }
 
@@ -79,8 +77,8 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
             Severity::Critical,
             "the agent has no SVID of its own",
         )
-        .with_reason("no workload of this machine gets an identity")
-        .fix("correct what else is found here: the agent then attests by itself");
+        .with_reason("no workload on this node gets an identity")
+        .fix("fix the other findings: the agent then attests automatically");
     }
     if expires <= now {
         return Finding::new(
@@ -88,8 +86,10 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
             Severity::Critical,
             format!("its SVID expired at {expires}"),
         )
-        .with_reason("no workload of this machine gets a new identity")
-        .fix("start a server that the agent can reach: the agent then renews its SVID by itself");
+        .with_reason("no workload on this node gets a new identity")
+        .fix(
+            "start a server that the agent can reach: the agent then renews its SVID automatically",
+        );
     }
     Finding::ok("svid", format!("its SVID is valid until {expires}"))
 }
@@ -104,7 +104,7 @@ fn refused(status: &Status) -> Finding {
     }
     let command = &status.way_back;
     finding.fix(format!(
-        "run `{command}` on a server, and the line that it prints here"
+        "run `{command}` on a server, then run the command that it prints on this node"
     ))
 }
 

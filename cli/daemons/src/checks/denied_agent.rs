@@ -24,12 +24,12 @@ const DENIALS: [(&str, &str); 2] = [
 /// Returns a finding if the stopped agent with this configuration was banned or evicted.
 pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     let folder = config_path.parent()?;
-    let site = folder
+    let cluster = folder
         .parent()
         .and_then(|root| ExistingDevCluster::find(root, host));
     let own = Installation::find(folder, &*host.disk);
-    let log = match (&site, &own) {
-        (Some(site), _) => Some(site.layout.log_path(AGENT_NAME)),
+    let log = match (&cluster, &own) {
+        (Some(cluster), _) => Some(cluster.layout.log_path(AGENT_NAME)),
         (None, Some(own)) => Some(own.agent_paths().log_file()),
         _ => None,
     };
@@ -43,18 +43,17 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
         None => return None,
     };
     let start = DaemonRole::Agent.start_command(config_path);
-    let fix = match site {
-        Some(site) if site.is_supervisor_running(host) => site.new_token_command(),
-        Some(site) => format!("{} && {start}", site.new_token_command()),
-        None => "run `mintmark token generate --spiffe-id NAME` on a server, with the name that this machine had, and the \
-                 line that it prints here"
+    let fix = match cluster {
+        Some(cluster) if cluster.is_supervisor_running(host) => cluster.new_token_command(),
+        Some(cluster) => format!("{} && {start}", cluster.new_token_command()),
+        None => "run `mintmark token generate --spiffe-id NAME` on a server, with this node's previous name, then run the command that it prints on this node"
             .to_owned(),
     };
     let what = format!("the agent does not run: {reason}");
     let finding = Finding::new("running", Severity::Critical, what);
     Some(
         finding
-            .with_reason("such an agent comes back only with a new join token")
+            .with_reason("such an agent needs a new join token to rejoin")
             .fix(fix),
     )
 }

@@ -26,8 +26,7 @@ pub fn collapse_production_findings(findings: Vec<Finding>) -> Vec<Finding> {
     let findings = findings.map(|one| match one.id {
         "development" => Finding {
             severity: Severity::Info,
-            what: "this cluster is for development: use `mintmark init` for one that lasts"
-                .to_owned(),
+            what: "this cluster is for development: use `mintmark init` for production".to_owned(),
             why: "",
             fix: String::new(),
             ..one

@@ -25,7 +25,7 @@ pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
         match disk.mode_if_exposed(path) {
             Ok(Some(_)) => exposed.push(path),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let what = format!("{} cannot be looked at", path.display());
+                let what = format!("{} cannot be inspected", path.display());
                 let finding = Finding::new("secrets", Severity::Warning, what);
                 return finding.fix("sudo mintmark doctor");
             }
@@ -36,7 +36,10 @@ pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
         let inner = paths.iter().find_map(|folder| exposed_inside(folder, disk));
         return match inner {
             Some(path) => open(&[&path]),
-            None => Finding::ok("secrets", "nobody else can read keys and private sockets"),
+            None => Finding::ok(
+                "secrets",
+                "keys and admin sockets are accessible only to their owner",
+            ),
         };
     }
     open(&exposed)
@@ -45,9 +48,9 @@ pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
 fn open(paths: &[&Path]) -> Finding {
     let paths: Vec<String> = paths.iter().map(|path| quote_path(path)).collect();
     let paths = paths.join(" ");
-    let what = format!("others may use {paths}");
+    let what = format!("other users can access {paths}");
     Finding::new("secrets", Severity::Critical, what)
-        .with_reason("whoever has these keys or this socket can issue identities")
+        .with_reason("any user with access to these keys or this socket can issue SVIDs")
         .fix(format!("chmod go-rwx {paths}"))
 }
 
@@ -110,7 +113,7 @@ fn speed(middle: Duration, folder: &Path) -> Finding {
         return Finding::ok("disk", what);
     }
     Finding::new("disk", Severity::Warning, what)
-        .with_reason("every identity waits until most servers have written it")
+        .with_reason("every SVID waits until a majority of the servers has synced it")
         .fix(format!("move {} to a local SSD", folder.display()))
 }
 

@@ -59,9 +59,9 @@ fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
     let Some(state) = state.filter(|state| key.starts_with(state)) else {
         return apart;
     };
-    let what = format!("{} lies beside the data", key.display());
+    let what = format!("{} is stored next to the data", key.display());
     Finding::new("kek", Severity::Warning, what)
-        .with_reason("whoever gets a copy of the server's directory can sign identities")
+        .with_reason("an attacker with a copy of the server's directory can sign SVIDs")
         .fix(moving(key, &absolute(state), path, disk))
 }
 
@@ -80,7 +80,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
         } => {
             let key = key.display();
             format!(
-                "put the key back into {key}: the server notices it by itself, without a restart"
+                "put the key back into {key}: the server detects it automatically, without a restart"
             )
         }
         KekSource::SystemdCredential(name)
@@ -122,9 +122,7 @@ fn moving(key: &Path, state: &Path, path: &Path, disk: &dyn Disk) -> String {
     } else if ConfigFormat::from_path(path) == ConfigFormat::Toml {
         format!("sed -i {} {config}", quote(&first))
     } else {
-        return format!(
-            "mv {old} {new}, name it as `file` below `kek` in {config}, and start the server again"
-        );
+        return format!("mv {old} {new}, set `kek.file` to it in {config}, and restart the server");
     };
     // Never overwrite another server's key.
     format!("test ! -e {new} && mv {old} {new} && {file} # then start the server again")
@@ -185,11 +183,11 @@ fn kubernetes(config: &Config, disk: &dyn Disk) -> Option<Finding> {
 fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let files = config.attestation.x509pop.as_ref()?.ca_files();
     let missing = files.iter().find(|file| !disk.is_file(file))?;
-    let what = format!("there is no file {} with authorities", missing.display());
+    let what = format!("the CA bundle {} is missing", missing.display());
     Some(
         Finding::new("machine-authorities", Severity::Warning, what)
-            .with_reason("no machine can attest by its certificate")
-            .fix("put the authorities there in PEM, or correct `ca_bundle_paths`"),
+            .with_reason("no node can attest with x509pop")
+            .fix("write the CA certificates there in PEM, or correct `ca_bundle_paths`"),
     )
 }
 
@@ -202,12 +200,12 @@ pub fn file_problem_and_fix(
     let file = path.display();
     match disk.mode_if_exposed(path) {
         Ok(Some(_)) if is_secret => Some((
-            format!("others may read the secret in {file}"),
+            format!("other users can read the secret in {file}"),
             format!("chmod 600 {}", quote_path(path)),
         )),
         Ok(_) if disk.is_file(path) => None,
         Ok(_) => Some((
-            format!("{file} is no regular file"),
+            format!("{file} is not a regular file"),
             format!("put a file there: {file}"),
         )),
         Err(error) => Some((
@@ -279,11 +277,15 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let missing = folders.filter(|folder| !disk.exists(folder).unwrap_or(true));
     let finding = |folder: &Path| {
         let (folder, data) = (folder.display(), config.data_dir.display());
-        let what = format!("the folder {folder} is missing, where a copy of the audit log belongs");
+        let what = format!("the directory {folder} of an audit sink is missing");
         // It has to belong to the server's user, who owns the data directory.
         Finding::new("audit sinks", Severity::Warning, what)
-            .with_reason("that copy is not written; nothing is lost, because the server goes on with it later")
-            .fix(format!("install -d -m 700 -o $(stat -c %u {data}) {folder}"))
+            .with_reason(
+                "that copy is not written; nothing is lost, because the server resumes it later",
+            )
+            .fix(format!(
+                "install -d -m 700 -o $(stat -c %u {data}) {folder}"
+            ))
     };
     missing.map(finding).collect()
 }
@@ -343,7 +345,7 @@ fn address(config: &Config) -> Finding {
     let advertised = config.listen.advertise_api.as_ref();
     let api = advertised.unwrap_or(&config.listen.api);
     if !api.is_loopback() {
-        return Finding::ok("address", format!("others reach it at {api}"));
+        return Finding::ok("address", format!("other machines can reach it at {api}"));
     }
     Finding::new(
         "address",

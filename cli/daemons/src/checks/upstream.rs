@@ -26,7 +26,7 @@ pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
     if host.disk.open_read(&files.key).is_err_and(is_denied) {
         return None;
     }
-    let found = look(config, host, &*upstream).await;
+    let found = check(config, host, &*upstream).await;
     Some(found.unwrap_or_else(|what| failed_job_finding("upstream", what)))
 }
 
@@ -35,7 +35,7 @@ fn failed_job_finding(id: &str, what: String) -> Finding {
     members::failed_job_finding(&Trouble { id, what })
 }
 
-async fn look(
+async fn check(
     config: &Config,
     host: &Host,
     upstream: &dyn UpstreamAuthority,
@@ -43,21 +43,21 @@ async fn look(
     let (now, entropy) = (host.clock.now(), &*host.entropy);
     let signed = sign_trial_authority(upstream, &config.trust_domain, entropy, now).await;
     let signed = signed.map_err(|error| describe_with_causes(&error))?;
-    let above = signed
+    let issuers = signed
         .issuer_chain
         .iter()
         .map(|der| CaCertificate::parse(der));
-    let above: Result<Vec<_>, _> = above.collect();
-    let above = above.map_err(|error| describe_with_causes(&error))?;
+    let issuers: Result<Vec<_>, _> = issuers.collect();
+    let issuers = issuers.map_err(|error| describe_with_causes(&error))?;
     let name = upstream.name();
-    if above.last().is_some_and(|last| !last.is_root()) {
+    if issuers.last().is_some_and(|last| !last.is_root()) {
         let what =
             format!("the certificates of the upstream authority {name} do not end with a root");
         return Ok(Finding::new("upstream", Severity::Warning, what)
-            .with_reason("programs that verify with OpenSSL, such as nginx and PostgreSQL, accept no SVID below it")
-            .fix("append the certificates above the last one to that file, up to the root"));
+            .with_reason("programs that verify with OpenSSL, such as nginx and PostgreSQL, reject SVIDs that chain to it")
+            .fix("append the missing issuer certificates to that file, up to the root"));
     }
-    if let Some(first) = above.iter().find(|one| expires_soon(one.validity(), now)) {
+    if let Some(first) = issuers.iter().find(|one| expires_soon(one.validity(), now)) {
         let end = first.validity().not_after;
         let what = format!("a certificate of the upstream authority {name} expires at {end}");
         return Ok(failed_job_finding("upstream-ends", what));
@@ -92,10 +92,10 @@ mod tests {
     /// Creates a root, and an intermediate with this key.
     fn authorities(host: &Host, key: &AuthorityKey) -> [Vec<u8>; 2] {
         let domain = TrustDomain::parse("example.org").unwrap();
-        let above = AuthorityKey::generate(false).unwrap();
+        let root_key = AuthorityKey::generate(false).unwrap();
         let (serial, subject) = (|| Serial::draw(&*host.entropy), CaSubject::default());
         let validity = |days| Validity::issued_at(BEGIN, DAY * days);
-        let root = self_signed_authority(&domain, &above, serial(), validity(3_650), &subject);
+        let root = self_signed_authority(&domain, &root_key, serial(), validity(3_650), &subject);
         let root = root.unwrap();
         let request = IntermediateRequest {
             trust_domain: domain,
@@ -106,7 +106,7 @@ mod tests {
             subject,
         };
         let prepared = prepare_intermediate(&request, &CaCertificate::parse(&root).unwrap());
-        let issuing = prepared.unwrap().sign(&above).unwrap();
+        let issuing = prepared.unwrap().sign(&root_key).unwrap();
         [root, issuing]
     }
 

@@ -16,7 +16,7 @@ pub async fn check_attestor_dependencies(config: &Config, context: &Context) -> 
 
 fn finding(source: AttestorDependency) -> Finding {
     let finding = match source.problem {
-        None => Finding::ok(source.kind, format!("{} answers", source.name)),
+        None => Finding::ok(source.kind, format!("{} is reachable", source.name)),
         Some(problem) => Finding::new(source.kind, Severity::Critical, problem.description)
             .with_reason("workloads that need selectors of this kind get no new identity")
             .fix(problem.advice),

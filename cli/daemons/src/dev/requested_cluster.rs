@@ -44,7 +44,7 @@ pub fn load_existing_spec(
     let Some(plan) = layout.read_spec(disk)? else {
         // Fail early: a server would reject these TTLs later.
         cluster_options(args).ttl_policy().map_err(|e| {
-            let what = "the lifetimes do not fit together";
+            let what = "the TTLs are incompatible";
             Failure::new("MM-3106", Exit::Usage, what).with_cause(&e)
         })?;
         return Ok(None);

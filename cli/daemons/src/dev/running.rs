@@ -234,9 +234,9 @@ fn is_denial(status: ExitStatus) -> bool {
 fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> String {
     format!(
         "the agent ended: {}\n\
-         \x20 It no longer serves anybody. The servers keep running, and their log says who did this:\n\
+         \x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\
          \x20   mintmark audit tail\n\
-         \x20 To give this node a new identity, make a new token. The agent then starts again by itself:\n\
+         \x20 To give this node a new identity, make a new token. The agent then restarts automatically:\n\
          \x20   mintmark token generate --spiffe-id {} --write {}",
         read_exit_message(&layout.log_path(AGENT_NAME), disk),
         workload.node_alias,

@@ -20,7 +20,7 @@ impl ClusterOptions {
     /// # Errors
     ///
     /// Fails if the TTLs are incompatible.
-    pub fn ttl_policy(self) -> Result<TtlPolicy, TtlError> {
+    pub(crate) fn ttl_policy(self) -> Result<TtlPolicy, TtlError> {
         TtlPolicy::resolve(RequestedTtls {
             ca: self.ca_ttl.map(Seconds::duration),
             x509_svid: Some(self.x509_ttl.duration()),

@@ -35,12 +35,12 @@ impl ExistingDevCluster {
     }
 
     /// Returns the command that starts the whole cluster.
-    pub fn start_command(&self) -> String {
+    pub(crate) fn start_command(&self) -> String {
         dev_endpoints::start_command(self.layout.root())
     }
 
     /// Returns the command that creates a new join token for the agent. A running `mintmark dev` does the rest.
-    pub fn new_token_command(&self) -> String {
+    pub(crate) fn new_token_command(&self) -> String {
         format!(
             "mintmark token generate --spiffe-id spiffe://{}/node/dev --write {}",
             self.spec.trust_domain,
@@ -49,14 +49,14 @@ impl ExistingDevCluster {
     }
 
     /// Returns true if `mintmark dev` is running. Nothing else restarts the daemons.
-    pub fn is_supervisor_running(&self, host: &Host) -> bool {
+    pub(crate) fn is_supervisor_running(&self, host: &Host) -> bool {
         host.disk
             .exists(&self.layout.endpoints_path())
             .unwrap_or(false)
     }
 
     /// Returns true if no daemon accepts connections. One that denies permission counts as running.
-    pub async fn is_stopped(&self, host: &Host) -> bool {
+    pub(crate) async fn is_stopped(&self, host: &Host) -> bool {
         find_running(&self.layout, &self.spec, host).await.is_none()
     }
 }
@@ -79,7 +79,7 @@ async fn find_running<'a>(
 
 /// Waits for the daemons of a previous run to exit, so that they are not mistaken for new ones. A manually started
 /// daemon does not exit on its own.
-pub async fn wait_for_previous_daemons_to_exit(
+pub(crate) async fn wait_for_previous_daemons_to_exit(
     layout: &DevDirectory,
     spec: &DevClusterSpec,
     host: &Host,
@@ -94,14 +94,12 @@ pub async fn wait_for_previous_daemons_to_exit(
                 _ => "`mintmark server run`",
             };
             return Err(Failure::new("MM-3100", Exit::Failure, what)
-                .with_reason(format!("{name} runs on it already"))
-                .with_next_step(format!("stop it: somebody started it with {command}")));
+                .with_reason(format!("{name} is already running on it"))
+                .with_next_step(format!("stop it: it was started manually with {command}")));
         }
         if waited > SILENCE_MAX && !is_told {
             is_told = true;
-            print_note(&format!(
-                "waiting until {name} ends, which runs here already"
-            ));
+            print_note(&format!("waiting for {name} from a previous run to exit"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -133,17 +131,20 @@ mod tests {
             shape: None,
         };
         layout.write_spec(&*host.disk, &spec).unwrap();
-        let site = ExistingDevCluster::find(folder.path(), &host).unwrap();
-        assert!(site.is_stopped(&host).await);
+        let cluster = ExistingDevCluster::find(folder.path(), &host).unwrap();
+        assert!(cluster.is_stopped(&host).await);
 
         let socket = layout.admin_socket("server-1");
         let admin = socket.parent().unwrap();
         host.disk.create_dir_all(admin, 0o700).unwrap();
         let listener = UnixListener::bind(&socket).unwrap();
-        assert!(!site.is_stopped(&host).await);
+        assert!(!cluster.is_stopped(&host).await);
         let refused = wait_for_previous_daemons_to_exit(&layout, &spec, &host).await;
         let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("server-1 runs on it already"), "{refused}");
+        assert!(
+            refused.contains("server-1 is already running on it"),
+            "{refused}"
+        );
 
         drop(listener);
         wait_for_previous_daemons_to_exit(&layout, &spec, &host)

@@ -14,7 +14,7 @@ use super::cluster_options::ClusterOptions;
 
 /// Name of the agent. All other daemons are servers.
 pub const AGENT_NAME: &str = "agent";
-pub const LOGS_DIRECTORY: &str = "log";
+pub(crate) const LOGS_DIRECTORY: &str = "log";
 /// Maximum length of a Unix socket path on Linux, excluding the terminating NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
@@ -55,7 +55,7 @@ pub struct DevDirectory {
 
 impl DevDirectory {
     /// Creates a layout under `root`, which must be short enough for Unix socket paths.
-    pub fn new(root: PathBuf) -> Result<Self, Failure> {
+    pub(crate) fn new(root: PathBuf) -> Result<Self, Failure> {
         let layout = Self { root };
         let longest = layout.admin_socket("server-10");
         let length = longest.as_os_str().len();
@@ -74,40 +74,40 @@ impl DevDirectory {
         Ok(layout)
     }
 
-    pub fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    pub fn spec_path(&self) -> PathBuf {
+    pub(crate) fn spec_path(&self) -> PathBuf {
         self.root.join(SPEC_FILE)
     }
 
     /// Returns the file that lists addresses and sockets for scripts.
-    pub fn endpoints_path(&self) -> PathBuf {
+    pub(crate) fn endpoints_path(&self) -> PathBuf {
         self.root.join(ENDPOINTS_FILE)
     }
 
     /// Returns the PEM trust bundle file for scripts.
-    pub fn bundle_path(&self) -> PathBuf {
+    pub(crate) fn bundle_path(&self) -> PathBuf {
         self.root.join("bundle.pem")
     }
 
     /// Returns a daemon's data directory, which is encrypted and safe to copy.
-    pub fn data_dir(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn data_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("data").join(daemon)
     }
 
     /// Returns the directory of the keys that decrypt a daemon's data. It is kept separate from the data.
-    pub fn keys_dir(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn keys_dir(&self, daemon: &str) -> PathBuf {
         self.root.join("keys").join(daemon)
     }
 
-    pub fn config_path(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn config_path(&self, daemon: &str) -> PathBuf {
         self.root.join("config").join(format!("{daemon}.toml"))
     }
 
     /// Removes a daemon's configuration, data and keys, so that the next daemon with this name starts fresh.
-    pub fn remove_daemon_data(&self, daemon: &str, disk: &dyn Disk) -> std::io::Result<()> {
+    pub(crate) fn remove_daemon_data(&self, daemon: &str, disk: &dyn Disk) -> std::io::Result<()> {
         // Remove the configuration first, since it marks the daemon as existing.
         disk.remove_file(&self.config_path(daemon))?;
         clear(disk, &self.data_dir(daemon))?;
@@ -118,21 +118,21 @@ impl DevDirectory {
         self.root.join("config").join(format!("{daemon}.token"))
     }
 
-    pub fn log_path(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn log_path(&self, daemon: &str) -> PathBuf {
         self.root.join(LOGS_DIRECTORY).join(format!("{daemon}.log"))
     }
 
     /// Returns the agent's socket for the Workload API and SDS, to which any user can connect.
-    pub fn workload_socket(&self) -> PathBuf {
+    pub(crate) fn workload_socket(&self) -> PathBuf {
         self.root.join("public").join("api.sock")
     }
 
-    pub fn admin_socket(&self, daemon: &str) -> PathBuf {
+    pub(crate) fn admin_socket(&self, daemon: &str) -> PathBuf {
         self.root.join("admin").join(format!("{daemon}.sock"))
     }
 
     /// Reads the spec from a previous run, if any.
-    pub fn read_spec(&self, disk: &dyn Disk) -> Result<Option<DevClusterSpec>, Failure> {
+    pub(crate) fn read_spec(&self, disk: &dyn Disk) -> Result<Option<DevClusterSpec>, Failure> {
         let path = self.spec_path();
         let bytes = match disk.read(&path) {
             Ok(bytes) => bytes,
@@ -140,7 +140,7 @@ impl DevDirectory {
             Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
                 let what = format!("{} is a file", self.root.display());
                 return Err(Failure::new("MM-3100", Exit::Failure, what).with_next_step(
-                    "name a directory with --dir; it is made if it does not exist",
+                    "name a directory with --dir; it is created if it does not exist",
                 ));
             }
             Err(e) => return Err(unreadable(&path, &e)),
@@ -158,7 +158,7 @@ impl DevDirectory {
         Ok(Some(plan))
     }
 
-    pub fn write_spec(&self, disk: &dyn Disk, plan: &DevClusterSpec) -> Result<(), Failure> {
+    pub(crate) fn write_spec(&self, disk: &dyn Disk, plan: &DevClusterSpec) -> Result<(), Failure> {
         write_json(disk, &self.spec_path(), plan)
     }
 }
@@ -177,7 +177,11 @@ fn clear(disk: &dyn Disk, directory: &Path) -> std::io::Result<()> {
 }
 
 /// Writes a world-readable JSON file.
-pub fn write_json<T: Serialize>(disk: &dyn Disk, path: &Path, value: &T) -> Result<(), Failure> {
+pub(crate) fn write_json<T: Serialize>(
+    disk: &dyn Disk,
+    path: &Path,
+    value: &T,
+) -> Result<(), Failure> {
     let failed = |e: &dyn std::error::Error| {
         Failure::new(
             "MM-3103",

@@ -41,7 +41,7 @@ impl InitAnswers {
     /// Collects the answers from flags, the machine and the terminal.
     pub async fn collect(args: &InitArgs, context: &Context) -> Result<Self, Failure> {
         let machine = context.machine_name();
-        let trust_domain = given_or_asked(
+        let trust_domain = flag_or_prompt(
             args.trust_domain.as_ref(),
             "--trust-domain",
             "the trust domain, such as example.org",
@@ -52,7 +52,7 @@ impl InitAnswers {
         let join = join(args)?;
         let own = match (&args.address, &join) {
             (None, Some(join)) => own_address(&join.address, context).await?,
-            (given, _) => given_or_asked(
+            (given, _) => flag_or_prompt(
                 given.as_ref(),
                 "--address",
                 "the name or IP address under which other machines reach this one",
@@ -112,7 +112,7 @@ async fn own_address(cluster: &Address, context: &Context) -> Result<String, Fai
     Ok(bracketed(&own.to_string()))
 }
 
-fn given_or_asked(
+fn flag_or_prompt(
     given: Option<&String>,
     flag: &str,
     what: &str,

@@ -41,7 +41,7 @@ pub fn reconcile_existing_config(
     for (flag, given, there) in known {
         if given.is_some() && *given != there {
             let what = format!(
-                "{} is there already, and has another {flag}",
+                "{} already exists, and has a different {flag}",
                 paths.config.display()
             );
             let there = there.unwrap_or_else(|| "nothing".to_owned());

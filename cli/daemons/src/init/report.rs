@@ -70,8 +70,8 @@ struct RemoteCommand {
 impl InitReport<'_> {
     /// Describes the ready server. `pid` is its process ID if it is not run by a service manager.
     pub async fn print_ready(&self, pid: Option<u32>) -> Result<(), Failure> {
-        let places = self.installation.server_paths();
-        let channel = socket_channel(&self.context.host, &places.admin_socket);
+        let paths = self.installation.server_paths();
+        let channel = socket_channel(&self.context.host, &paths.admin_socket);
         let mut client = ClusterClient::new(channel.clone());
         let asked = client.get_status(wire::GetStatusRequest {});
         let status = send_request("get the status", asked).await?;
@@ -95,13 +95,13 @@ impl InitReport<'_> {
                 }
             }
         }
-        let mut findings = checks::check_server(&places.config, self.context).await;
+        let mut findings = checks::check_server(&paths.config, self.context).await;
         findings.retain(|finding| finding.severity >= Severity::Warning);
         let document = InitDocument {
             address: invitation.local_server_address().to_owned(),
             trust_domain: status.trust_domain,
-            configuration: places.config.display().to_string(),
-            admin_socket: places.admin_socket.display().to_string(),
+            configuration: paths.config.display().to_string(),
+            admin_socket: paths.admin_socket.display().to_string(),
             fingerprint: invitation.pin,
             pid,
             join_server,

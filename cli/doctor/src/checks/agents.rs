@@ -39,7 +39,7 @@ pub async fn findings(
 ) -> Vec<Finding> {
     let mut there = status.members.iter().filter(|member| !member.silent);
     if there.any(|member| member.health.is_none()) {
-        let what = "a server of an older release does not say which agents are connected";
+        let what = "a server of an older release does not report which agents are connected";
         return vec![Finding::ok("agents", what)];
     }
     let (all, there) = (status.streaming_agents, status.connected_agents);
@@ -49,7 +49,7 @@ pub async fn findings(
         let missing = agents.iter().filter(|sight| is_missing(sight));
         is_slow && (all <= there || missing.count() > NAMED_MAX)
     };
-    let agents = look(&channel, is_enough).await;
+    let agents = fetch_agents(&channel, is_enough).await;
     let shared = DuplicateNodeName::find_among(&agents);
     let shared_names = shared.first().map(|first| {
         let all: Vec<String> = shared
@@ -57,7 +57,9 @@ pub async fn findings(
             .map(DuplicateNodeName::problem_description)
             .collect();
         Finding::new("agent-names", Severity::Warning, all.join(", "))
-            .with_reason("each gets the identities of all entries below its name")
+            .with_reason(
+                "each gets the identities of all entries that have this name as their parent",
+            )
             .fix(first.fix())
     });
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
@@ -70,7 +72,10 @@ pub async fn findings(
 }
 
 /// Fetches agent presence page by page, until `is_enough` returns true.
-async fn look(channel: &Channel, is_enough: impl Fn(&[AgentSight]) -> bool) -> Vec<AgentSight> {
+async fn fetch_agents(
+    channel: &Channel,
+    is_enough: impl Fn(&[AgentSight]) -> bool,
+) -> Vec<AgentSight> {
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut seen, mut page_token) = (Vec::new(), String::new());
@@ -134,7 +139,7 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
     Finding::new("agents", severity, format!("{what}: {named}{others}"))
         .with_reason("their workloads keep their identities until these expire, and new ones get none")
         .fix(format!(
-            "start them: {start}. `mintmark agent prune --expired-for 30d` forgets those that are gone for good"
+            "start them: {start}. `mintmark agent prune --expired-for 30d` removes those that are permanently offline"
         ))
 }
 

@@ -17,14 +17,14 @@ pub fn authority_findings(
     now: Timestamp,
 ) -> Vec<Finding> {
     vec![
-        in_time(authority_list, now),
+        rotation(authority_list, now),
         tainted(authority_list),
         development(authority_list, status),
     ]
 }
 
-fn in_time(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
-    let mut soonest: Option<&Authority> = None;
+fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
+    let mut earliest: Option<&Authority> = None;
     for (kind, name) in [
         (AuthorityKind::X509, "X.509-SVIDs"),
         (AuthorityKind::Jwt, "JWT-SVIDs"),
@@ -33,36 +33,35 @@ fn in_time(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
             one.kind() == kind && one.state() == AuthorityState::Active && !one.tainted
         });
         let Some(authority) = active.next() else {
-            let what = format!("no authority signs {name}");
+            let what = format!("there is no active authority for {name}");
             return Finding::new("authorities", Severity::Critical, what)
-                .with_reason("nobody gets a new identity of this kind")
-                .fix("correct what else is found here: the next one then signs by itself within a minute");
+                .with_reason("no SVIDs of this kind can be issued")
+                .fix("fix the other findings: the next authority is then activated automatically within a minute");
         };
-        if soonest.is_none_or(|soonest| authority.not_after_ms < soonest.not_after_ms) {
-            soonest = Some(authority);
+        if earliest.is_none_or(|earliest| authority.not_after_ms < earliest.not_after_ms) {
+            earliest = Some(authority);
         }
     }
-    let Some(soonest) = soonest else {
-        return Finding::ok("authorities", "they sign");
+    let Some(earliest) = earliest else {
+        return Finding::ok("authorities", "the authorities are active");
     };
-    let expires = Timestamp::from_unix_millis(soonest.not_after_ms);
-    let life = soonest.not_after_ms.saturating_sub(soonest.not_before_ms);
-    let left = soonest.not_after_ms.saturating_sub(now.unix_millis());
+    let expires = Timestamp::from_unix_millis(earliest.not_after_ms);
+    let life = earliest.not_after_ms.saturating_sub(earliest.not_before_ms);
+    let left = earliest.not_after_ms.saturating_sub(now.unix_millis());
     if left > life / OVERDUE_LIFETIME_DIVISOR {
         return Finding::ok(
             "authorities",
-            format!("they sign, the first until {expires}"),
+            format!("the authorities are active; the first expires at {expires}"),
         );
     }
     let (waits, fix) = match listed.missing.first() {
         Some(first) => (
             format!(", and the next one waits for {first}"),
-            format!("start {first}: the next authority then signs by itself"),
+            format!("start {first}: the next authority is then activated automatically"),
         ),
         None => (
             String::new(),
-            "correct what else `mintmark doctor` finds: no quorum, a wrong clock or an upstream authority that cannot be \
-             used keeps the next one from being made"
+            "fix the other findings of `mintmark doctor`: a lost quorum, a wrong clock or an unusable upstream CA prevents the creation of the next authority"
                 .to_owned(),
         ),
     };
@@ -85,10 +84,10 @@ fn tainted(listed: &ListAuthoritiesResponse) -> Finding {
         Severity::Warning,
         "a tainted authority is still trusted",
     )
-    .with_reason("whoever has its key can make identities until you revoke it")
+    .with_reason("an attacker with its key can forge SVIDs until you revoke it")
     .fix(match tainted.state() {
         AuthorityState::Old => format!("mintmark authority revoke {}", tainted.id),
-        _ => "wait until the next one signs: this one can be revoked then".to_owned(),
+        _ => "wait until the next authority is active, then revoke this one".to_owned(),
     })
 }
 

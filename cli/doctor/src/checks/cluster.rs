@@ -17,7 +17,7 @@ use crate::finding::{BACKUP_INSTRUCTIONS, Finding, Severity};
 const OPEN_FILES_MIN: u64 = 8_192;
 /// The cluster's time may be this far ahead of a clock.
 const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
-const WITNESS_ADVICE: &str = "ask the operators of the missing witnesses, or change them: `mintmark cluster witnesses --policy FILE`";
+const WITNESS_ADVICE: &str = "contact the operators of the missing witnesses, or replace them: `mintmark cluster witnesses --policy FILE`";
 /// A cluster that is backed up at all is expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
 
@@ -52,14 +52,16 @@ fn clock(status: &Status) -> Finding {
         let what = format!("the cluster's time is {seconds} s ahead of the clock");
         return Finding::new("clock", Severity::Critical, what)
             .with_reason("nothing is issued until the clocks have caught up")
-            .fix(format!("wait {seconds} s: issuing then goes on by itself"));
+            .fix(format!(
+                "wait {seconds} s: issuance then resumes automatically"
+            ));
     }
     if status.members.len() < 2 {
         let what = "there is no other server to compare the clock with";
         return Finding::new("clock", Severity::Info, what);
     }
     let what = format!(
-        "the clock is right within {} ms",
+        "the clock is accurate to within {} ms",
         status.clock_offset_ms.abs()
     );
     Finding::ok("clock", what)
@@ -67,7 +69,7 @@ fn clock(status: &Status) -> Finding {
 
 fn vault(status: &Status, key: &str) -> Finding {
     if !status.sealed {
-        return Finding::ok("vault", "the key-encryption key is there");
+        return Finding::ok("vault", "the key-encryption key is available");
     }
     members::sealed_vault_finding().fix(key)
 }
@@ -78,7 +80,7 @@ fn states(status: &Status) -> Finding {
     }
     let what = format!("the state of {} servers differs", status.differing_members);
     Finding::new("states", Severity::Critical, what)
-        .with_reason("a server was changed from outside, or its disk is broken")
+        .with_reason("a server's data was modified externally, or its disk is faulty")
         .fix("mintmark help MM-1012")
 }
 
@@ -86,8 +88,8 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
     let made = Timestamp::from_unix_millis(status.backed_up_at_ms);
     let what = match status.backed_up_at_ms {
         0 => "there is no backup yet".to_owned(),
-        _ if now.since(made) > BACKUP_AGE_MAX => format!("the last backup is of {made}"),
-        _ => return Finding::ok("backup", format!("the last backup is of {made}")),
+        _ if now.since(made) > BACKUP_AGE_MAX => format!("the last backup was made at {made}"),
+        _ => return Finding::ok("backup", format!("the last backup was made at {made}")),
     };
     Finding::new("backup", Severity::Warning, what)
         .with_reason("if the disks of all servers are lost, so are the authorities, the entries and the audit log")
@@ -99,13 +101,13 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
 
 fn restore(status: &Status) -> Finding {
     let Some(hold) = &status.hold else {
-        return Finding::ok("restore", "the servers remember what they have issued");
+        return Finding::ok("restore", "no rollback of the servers' data was detected");
     };
     let since = Timestamp::from_unix_millis(hold.since_ms);
     let what = format!("nothing has been issued since {since}");
     Finding::new("restore", Severity::Critical, what)
         .with_reason(
-            "agents have SVIDs that the servers do not remember, as after a restore of their disks",
+            "agents have SVIDs of which the servers have no record, as after a restore of their disks",
         )
         .fix(
             "if you restored an older copy on purpose, run `mintmark cluster confirm-restore --audit FILE` with a copy of \
@@ -116,7 +118,10 @@ fn restore(status: &Status) -> Finding {
 
 fn compromise(status: &Status) -> Finding {
     if !status.trust_domain_key_outdated {
-        return Finding::ok("compromise", "nobody outside has the trust-domain key");
+        return Finding::ok(
+            "compromise",
+            "the trust-domain key is not marked as compromised",
+        );
     }
     // List only unreachable servers. The others catch up in a moment.
     let waits_for = &status.trust_domain_key_waits_for;
@@ -130,12 +135,12 @@ fn compromise(status: &Status) -> Finding {
         Severity::Critical,
         "the trust-domain key is not replaced yet",
     )
-    .with_reason("whoever broke into the removed server can still pass for a server");
+    .with_reason("an attacker who compromised the removed server can still impersonate a server");
     if down.is_empty() {
-        finding.fix("wait a minute: the servers do it by themselves, and go on trying")
+        finding.fix("wait a minute: the servers replace it automatically, and retry on failure")
     } else {
         finding.fix(format!(
-            "start {}; a server whose disk is lost for good is replaced as docs/runbooks/lost-disk.md says",
+            "start {}; to replace a server whose disk is permanently lost, see docs/runbooks/lost-disk.md",
             down.join(", ")
         ))
     }
@@ -146,7 +151,7 @@ fn witnesses(status: &Status) -> Finding {
     let settings = found.settings.clone().unwrap_or_default();
     let mode = settings.mode();
     if mode == WitnessMode::Off {
-        return Finding::ok("witnesses", "nobody is asked to cosign the audit log");
+        return Finding::ok("witnesses", "witness cosigning is off");
     }
     let is_strict = mode == WitnessMode::Strict;
     let missing = DurationText(Duration::from_secs(found.missing_seconds));
@@ -162,7 +167,7 @@ fn witnesses(status: &Status) -> Finding {
         };
         let why = match is_strict {
             true => "new identities are refused until they do",
-            false => "nobody else can tell whether the log was changed since",
+            false => "no third party can verify that the log is unchanged since then",
         };
         let what = format!("too few witnesses have cosigned the audit log for {missing}: {absent}");
         return Finding::new("witnesses", severity, what)
@@ -172,7 +177,7 @@ fn witnesses(status: &Status) -> Finding {
     if !absent.is_empty() && has_quorum(&found) {
         let what = format!("a witness does not cosign the audit log: {absent}");
         return Finding::new("witnesses", Severity::Info, what)
-            .with_reason("there are enough others");
+            .with_reason("the other witnesses still form a quorum");
     }
     if !absent.is_empty() {
         let left = DurationText(Duration::from_secs(
@@ -182,11 +187,11 @@ fn witnesses(status: &Status) -> Finding {
         let (severity, why) = match is_strict {
             true => (
                 Severity::Critical,
-                "when the time that the cluster allows is over, new identities are refused",
+                "when the grace period ends, new identities are refused",
             ),
             false => (
                 Severity::Warning,
-                "nobody else can tell whether the log is changed meanwhile",
+                "no third party can verify that the log stays unchanged meanwhile",
             ),
         };
         return Finding::new("witnesses", severity, format!("{what}; {left} are left"))
@@ -216,7 +221,7 @@ fn pins(status: &Status) -> Finding {
     let pin = hex::encode(&status.trust_domain_key_pin);
     let what = format!("the configuration of {first}{more} pins an earlier trust-domain key");
     Finding::new("pins", Severity::Warning, what)
-        .with_reason("such an agent cannot return after an outage that is longer than its bundle lasts")
+        .with_reason("such an agent cannot reconnect after an outage that outlasts its bundle")
         .fix(format!(
             "write trust_domain_key = \"{pin}\" into its configuration, in place of the old one, and restart it"
         ))
@@ -226,12 +231,12 @@ fn upgrade(status: &Status) -> Finding {
     match UpgradeProgress::from_status(status) {
         UpgradeProgress::Finished => Finding::ok("upgrade", "no upgrade is under way"),
         UpgradeProgress::ReadyForFormatVersion(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
-            .with_reason("that happens by itself a day after the last server was upgraded; until then you can go back")
+            .with_reason("it finishes automatically a day after the last server was upgraded; until then you can downgrade")
             .fix("mintmark cluster finish-upgrade"),
         UpgradeProgress::WaitingForServers(servers) => {
             let what = format!("an upgrade waits for {}", servers.join(", "));
             Finding::new("upgrade", Severity::Info, what)
-                .with_reason("these servers run an older release, or have not said which one they run")
+                .with_reason("these servers run an older release, or have not reported their version")
                 .fix("upgrade them, and start those that are down")
         }
     }

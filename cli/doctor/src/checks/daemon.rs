@@ -13,7 +13,7 @@ pub fn release_finding(role: DaemonRole, running: &str, restart: &str) -> Findin
     }
     let what = format!("the {daemon} runs {running}, but {own} is installed");
     Finding::new("release", Severity::Warning, what)
-        .with_reason("an upgrade takes effect when the daemon starts again")
+        .with_reason("an upgrade takes effect when the daemon restarts")
         .fix(restart)
 }
 
@@ -22,9 +22,12 @@ pub fn release_finding(role: DaemonRole, running: &str, restart: &str) -> Findin
 pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
     let reason = failure.reason();
     if failure.exit() == Exit::Denied {
-        let what = format!("it answers, but you may not see how the cluster stands: {reason}");
-        return Finding::new("running", Severity::Info, what)
-            .fix("ask somebody with the role auditor, security or admin to run `mintmark doctor`");
+        let what = format!(
+            "it is reachable, but you are not authorized to read the cluster's status: {reason}"
+        );
+        return Finding::new("running", Severity::Info, what).fix(
+            "ask an operator with the role auditor, security or admin to run `mintmark doctor`",
+        );
     }
     let what = format!("it does not answer: {reason}");
     Finding::new("running", Severity::Critical, what).fix(restart)

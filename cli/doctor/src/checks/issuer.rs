@@ -74,45 +74,42 @@ pub async fn findings(channel: Channel, settings: &Settings, host: &Host) -> Vec
 fn refused_by_some(issuer: &str, problem: IssuerError) -> Finding {
     let what = format!("the issuer {issuer} {problem}");
     Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
-        .with_reason("services outside, such as AWS, Google and Azure, refuse tokens with it")
-        .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with a name of yours")
+        .with_reason("external services such as AWS, Google and Azure reject tokens with this issuer")
+        .fix("mintmark cluster settings --jwt-issuer https://id.example.org # with your own host name")
 }
 
 /// Queries the issuer as an external service would.
 async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
     let found = match fetch_bundle(channel).await {
         Ok(bundle) => compare(issuer, &bundle, host).await,
-        Err(failure) => Err((
-            failure.reason().to_owned(),
-            "correct what else is found here",
-        )),
+        Err(failure) => Err((failure.reason().to_owned(), "fix the other findings")),
     };
     match found {
         Ok(()) => Finding::ok(
             ISSUER_FINDING_ID,
-            format!("services outside can read the keys at {issuer}"),
+            format!("external services can fetch the keys at {issuer}"),
         ),
         Err((what, fix)) => Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
-            .with_reason("services outside that trust this issuer cannot verify JWT-SVIDs")
+            .with_reason("external services that trust this issuer cannot verify JWT-SVIDs")
             .fix(fix),
     }
 }
 
 /// Compares the issuer's documents with the bundle. Returns the problem and its fix.
 async fn compare(issuer: &str, bundle: &Bundle, host: &Host) -> Result<(), (String, &'static str)> {
-    let unserved = "serve the documents: set `openid.listen` on the servers, and let this name lead there; see docs/guides/tokens.md";
+    let unserved = "serve the documents: set `openid.listen` on the servers, and point this host name at them; see docs/guides/tokens.md";
     let address = format!("{issuer}{DISCOVERY_PATH}");
     let discovery: Discovery = fetch(&address, host)
         .await
         .map_err(|what| (what, unserved))?;
     if discovery.issuer != issuer {
         let what = format!(
-            "{address} is of the issuer {:?}, not {issuer:?}",
+            "{address} names the issuer {:?}, not {issuer:?}",
             discovery.issuer
         );
         return Err((
             what,
-            "let this name lead to the `openid.listen` of this cluster's servers",
+            "point this host name at the `openid.listen` of this cluster's servers",
         ));
     }
     let listed: Keys = fetch(&discovery.jwks_uri, host)
@@ -143,23 +140,22 @@ async fn fetch<T: DeserializeOwned>(address: &str, host: &Host) -> Result<T, Str
     };
     let answer = web.get(&place).await.map_err(|error| {
         let why = describe_with_causes(&error);
-        format!("{address} does not answer: {why}")
+        format!("{address} is unreachable: {why}")
     })?;
     if answer.status() != StatusCode::OK {
-        return Err(format!("{address} answers {}", answer.status()));
+        return Err(format!("{address} returned {}", answer.status()));
     }
     serde_json::from_slice(answer.body())
-        .map_err(|error| format!("{address} is no such document: {error}"))
+        .map_err(|error| format!("{address} returned an invalid document: {error}"))
 }
 
 /// Returns a finding for a setting that affects all tokens.
 fn token_finding(settings: &Settings) -> Option<Finding> {
     if settings.jwt_key() == JwtKey::ShortLived {
-        let what =
-            "the keys of JWT-SVIDs change every few days, and sign soon after they are published";
+        let what = "JWT signing keys rotate every few days, and become active soon after they are published";
         return Some(
             Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
-                .with_reason("services outside keep the keys that they know for a while, and some accept RS256 only")
+                .with_reason("external services cache keys, and some accept RS256 only")
                 .fix("mintmark cluster settings --jwt-key rs256"),
         );
     }
@@ -168,7 +164,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
         let what = format!("JWT-SVIDs are valid for {hours} h or more");
         return Some(
             Finding::new(TOKENS_FINDING_ID, Severity::Warning, what)
-                .with_reason("whoever finds one can use it until then, because services outside cannot be told that it was withdrawn")
+                .with_reason("a stolen token can be used until it expires, because external services do not learn of revocations")
                 .fix("mintmark cluster settings --ttl-jwt-svid 5m"),
         );
     }
@@ -178,7 +174,10 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
 fn subject_finding(longest: &str) -> Finding {
     let length = longest.len();
     if length <= GOOGLE_SUBJECT_BYTES_MAX {
-        return Finding::ok(TOKENS_FINDING_ID, "services outside accept them");
+        return Finding::ok(
+            TOKENS_FINDING_ID,
+            "the settings are compatible with external services",
+        );
     }
     let what = format!("{longest} has {length} bytes");
     Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
@@ -269,7 +268,7 @@ mod tests {
         assert_eq!(problem("first").await, "");
         assert!(problem("second").await.contains("lacks the key second"));
         provider.behaviour().says_to_be = Some(format!("{}/", provider.issuer));
-        assert!(problem("first").await.contains("is of the issuer"));
+        assert!(problem("first").await.contains("names the issuer"));
         provider.behaviour().is_down = true;
         assert!(problem("first").await.contains("503"));
     }

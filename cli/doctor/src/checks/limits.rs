@@ -19,7 +19,7 @@ pub fn finding(trouble: &Trouble) -> Option<Finding> {
         "rate-limit" => Some(limit().with_reason("the callers get MM-1107 and have to wait")),
         "overload" | CONNECTION_OVERLOAD => Some(
             Finding::new("overload", Severity::Warning, what)
-                .with_reason("agents retry, and expiring SVIDs are renewed first; a mass enrolment or a CA rotation ends by itself")
+                .with_reason("agents retry, and expiring SVIDs are renewed first; the load from a mass enrolment or a CA rotation is temporary")
                 .fix("wait, and do not restart the server: its agents would all reconnect. If it lasts, add a server or CPU"),
         ),
         _ => None,

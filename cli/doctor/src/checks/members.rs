@@ -15,7 +15,7 @@ const FULL_DIVISOR: u64 = 100;
 const FULL_BYTES: u64 = 100_000_000;
 
 /// Returns the findings for all reachable servers.
-pub fn member_findings(status: &Status) -> Vec<Finding> {
+pub(crate) fn member_findings(status: &Status) -> Vec<Finding> {
     let there = status.members.iter().filter(|member| !member.silent);
     // Servers on one machine may have the same name.
     let label = |member: &Member| {
@@ -86,13 +86,13 @@ fn audit_event_findings(health: &Health) -> impl Iterator<Item = Finding> {
     missing.into_iter().chain(lost)
 }
 
-pub fn sealed_vault_finding() -> Finding {
+pub(crate) fn sealed_vault_finding() -> Finding {
     let what = "the key-encryption key is missing";
     Finding::new("vault", Severity::Critical, what)
         .with_reason("this server replicates the log, but issues nothing")
 }
 
-pub fn wrong_clock_finding(offset_ms: i64) -> Finding {
+pub(crate) fn wrong_clock_finding(offset_ms: i64) -> Finding {
     let what = format!("the clock is off by {offset_ms} ms");
     Finding::new("clock", Severity::Critical, what)
         .with_reason("this server neither leads nor issues")
@@ -100,7 +100,7 @@ pub fn wrong_clock_finding(offset_ms: i64) -> Finding {
 }
 
 /// Returns true if a server's disk has no room for further writes.
-pub fn has_full_disk(health: &Health) -> bool {
+pub(crate) fn has_full_disk(health: &Health) -> bool {
     is_full(health.disk_free_bytes, health.disk_size_bytes)
 }
 
@@ -134,7 +134,7 @@ pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
     let what = "the disk with the server's data is full";
     Finding::new("disk-space", Severity::Critical, what)
         .with_reason(
-            "a server with a full disk stops, and starts again when there is room; nothing is lost",
+            "a server with a full disk stops, and can start again when there is free space; nothing is lost",
         )
         .fix(fix)
 }
@@ -149,57 +149,48 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
         "audit-sink" => (
             "audit sinks",
             Severity::Warning,
-            "issuing goes on, and nothing is lost: the server sends the rest when the receiver takes it",
-            "correct what the message names, at the receiver or below `audit` in the server's configuration; the server \
-             tries again by itself",
+            "issuance continues, and nothing is lost: the server sends the remaining events when the receiver accepts them",
+            "fix the reported problem, at the receiver or under `audit` in the server's configuration; the server retries automatically",
         ),
         "upstream" => (
             "upstream",
             Severity::Critical,
-            "the next authority cannot be made, and when the present one ends, nothing is issued",
-            "correct the files that `upstream.disk` in the server's configuration names; the server reads them again by itself",
+            "the next authority cannot be created, and issuance stops when the current one expires",
+            "correct the files that `upstream.disk` in the server's configuration names; the server reloads them automatically",
         ),
         "upstream-ends" => (
             "upstream",
             Severity::Warning,
-            "authorities below it end with it, and then nothing is issued",
-            "put a new certificate, and its key, where `upstream.disk` in the server's configuration says; the cluster then \
-             takes a new authority by itself",
+            "the authorities that it signed expire with it, and issuance then stops",
+            "put a new certificate, and its key, where `upstream.disk` in the server's configuration says; the cluster then rotates its authority automatically",
         ),
         "backup" => (
             "backup-failed",
             Severity::Warning,
-            "if the disks of all servers are lost, so is everything since the backup before",
-            "run `mintmark doctor` on that machine: it says how the server can write to the folder",
+            "if the disks of all servers are lost, so are all changes since the previous backup",
+            "run `mintmark doctor` on that machine: it shows how to give the server a writable directory",
         ),
         "detection-rules" => (
             "detection rules",
             Severity::Warning,
             "the other rules work, and nothing else waits for them",
             "correct the file in the `detections_dir` of the server's configuration, then restart the server; \
-             `mintmark audit detect --rules FILE` tries it first",
+             `mintmark audit detect --rules FILE` validates it first",
         ),
         "bundle-endpoint" => (
             "federation",
             Severity::Warning,
             "other trust domains cannot fetch this one's bundle here, and so do not learn its next authorities",
-            "correct the files that `federation.certificate` and `federation.key` in the server's configuration name; the server \
-             reads them again by itself",
+            "correct the files that `federation.certificate` and `federation.key` in the server's configuration name; the server reloads them automatically",
         ),
         "openid-listener" => (
             "issuer",
             Severity::Warning,
-            "services outside cannot read this cluster's keys here, and refuse its JWT-SVIDs once they have forgotten them",
-            "correct the files that `openid.certificate` and `openid.key` in the server's configuration name; the server reads \
-             them again by itself",
+            "external services cannot fetch this cluster's keys here, and reject its JWT-SVIDs once their caches expire",
+            "correct the files that `openid.certificate` and `openid.key` in the server's configuration name; the server reloads them automatically",
         ),
         // An unknown problem from a newer server.
-        _ => (
-            "server",
-            Severity::Warning,
-            "",
-            "correct what the message names",
-        ),
+        _ => ("server", Severity::Warning, "", "fix the reported problem"),
     };
     Finding::new(id, severity, what).with_reason(why).fix(fix)
 }

@@ -23,8 +23,8 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
         let finding = Finding::new("backup-failed", Severity::Warning, what);
         findings.push(
             finding
-                .with_reason("if the disks of all servers are lost, so is everything since the backup before")
-                .fix("let the server write to that folder, or make room there: it tries again every minute. Or name another one as `backup.dir`, and start the server again"),
+                .with_reason("if the disks of all servers are lost, so are all changes since the previous backup")
+                .fix("make that directory writable for the server, or free space in it: the server retries every minute. Or set `backup.dir` to another directory, and restart the server"),
         );
     }
 }
@@ -43,15 +43,15 @@ fn unconfirmed(status: &Status) -> Option<Finding> {
         _ => (
             Severity::Warning,
             format!(
-                "{overdue} critical actions were done without approval, and nobody has confirmed them within a day"
+                "{overdue} critical actions were done without approval, and were not confirmed within a day"
             ),
         ),
     };
     let finding = Finding::new("emergency", severity, what);
     Some(
         finding
-            .with_reason("if the one who did it was not allowed to, nobody else knows yet")
-            .fix("look at them with `mintmark request list`; if they were right, confirm each: `mintmark request approve ID`"),
+            .with_reason("no second operator has reviewed them, so misuse could go unnoticed")
+            .fix("review them with `mintmark request list`; if they were legitimate, confirm each: `mintmark request approve ID`"),
     )
 }
 
@@ -69,24 +69,26 @@ fn split(part: &OtherPart, status: &Status, stop: &str) -> Finding {
     let all = all.join(", ");
     let (what, fix) = if *epoch > status.epoch {
         (
-            format!("{name} at {address} has gone on without this server"),
+            format!("{name} at {address} has continued without this server"),
             format!(
-                "{stop} # here and on the servers that still answer this one; then see {RUNBOOK}"
+                "{stop} # here and on the servers that are still connected to this one; then see {RUNBOOK}"
             ),
         )
     } else if *epoch < status.epoch {
         (
-            format!("a server runs that this cluster went on without: {all}"),
+            format!("a server from before this cluster's restore is still running: {all}"),
             format!("stop the server on {all}, then see {RUNBOOK}"),
         )
     } else {
         (
-            format!("{name} at {address} and this server went on separately"),
+            format!("{name} at {address} and this server have diverged"),
             format!("decide which of them stays, and stop the other; then see {RUNBOOK}"),
         )
     };
     Finding::new("split", Severity::Critical, what)
-        .with_reason("two clusters issue the same identities, and neither knows what the other one withdraws")
+        .with_reason(
+            "two clusters issue the same identities, and neither sees the other's revocations",
+        )
         .fix(fix)
 }
 

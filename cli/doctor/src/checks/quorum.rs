@@ -29,7 +29,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     let spare = (voters - silent_voters.len()).saturating_sub(voters / 2);
     if spare == 0 && !silent_voters.is_empty() {
         let names = names(&silent_voters);
-        let what = format!("nothing is issued, because most servers do not answer: {names}");
+        let what = format!("nothing is issued, because most servers are unreachable: {names}");
         return Finding::new("quorum", Severity::Critical, what)
             .with_reason("workloads keep their identities until these expire; nothing is lost")
             .fix(start(&silent_voters, path));
@@ -38,8 +38,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         return Finding::new("quorum", Severity::Critical, "there is no leader")
             .with_reason("nothing can be changed or issued")
             .fix(
-                "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still none, it says \
-                 which clock is wrong",
+                "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still no leader, it reports which clock is wrong",
             );
     }
     let commit = CommitOutcome::from_status(status);
@@ -47,7 +46,10 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         return failed_commit(&commit, &silent_voters, path);
     }
     if silent.is_empty() {
-        let what = format!("all servers answer ({}); {commit}", status.members.len());
+        let what = format!(
+            "all servers are reachable ({}); {commit}",
+            status.members.len()
+        );
         return match commit {
             CommitOutcome::NotTested => Finding::new("quorum", Severity::Info, what),
             _ => Finding::ok("quorum", what),
@@ -72,7 +74,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
             "{fix}. Only if {name} is permanently lost: `mintmark cluster remove {node_id}`"
         );
     }
-    let what = format!("no answer from {}", names(&silent));
+    let what = format!("cannot reach {}", names(&silent));
     Finding::new("quorum", Severity::Warning, what)
         .with_reason(why)
         .fix(fix)

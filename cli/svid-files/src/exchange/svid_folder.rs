@@ -1,7 +1,7 @@
 //! Writes the files of an SVID obtained by token exchange.
 //!
 //! Only the current user can read the key and tokens. The certificate and key are replaced atomically
-//! (`svid_files::file_set`), and files created for a command are removed when it exits.
+//! (`file_set`), and files created for a command are removed when it exits.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl ExchangedSvid {
         bundle: &Bundle,
     ) -> Result<Self, Failure> {
         let spiffe_id = response.spiffe_id.parse::<SpiffeId>().map_err(|e| {
-            let what = "the server's answer holds no SVID";
+            let what = "the server's response contains no SVID";
             Failure::new("MM-3426", Exit::Failure, what).with_cause(&e)
         })?;
         let not_after = Timestamp::from_unix_millis(response.not_after_ms);
@@ -93,7 +93,7 @@ impl<'a> SvidFolder<'a> {
     pub fn temporary(context: &'a Context) -> Result<Self, Failure> {
         #[expect(
             clippy::disallowed_methods,
-            reason = "the system says in the environment where short-lived files belong"
+            reason = "the environment names the directory for temporary files"
         )]
         let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
         let is_usable = |path: &PathBuf| path.is_absolute() && path.is_dir();

@@ -125,7 +125,7 @@ async fn request_github_token(
         value: String,
     }
     let failed = |why: String| {
-        let what = "GitHub Actions gives this job no token";
+        let what = "cannot get an ID token from GitHub Actions";
         Failure::new("MM-3672", Exit::Unavailable, what).with_reason(why)
     };
     let address = url
@@ -139,11 +139,11 @@ async fn request_github_token(
     let answer = web.get_with_bearer(&address, request_token).await;
     let answer = answer.map_err(|error| failed(describe_with_causes(&error)))?;
     if answer.status() != StatusCode::OK {
-        return Err(failed(format!("it answers {}", answer.status())));
+        return Err(failed(format!("it returned {}", answer.status())));
     }
     let answer = serde_json::from_slice::<Answer>(answer.body());
     // The serde error could contain part of the token.
-    let answer = answer.map_err(|_| failed("its answer has no token".to_owned()))?;
+    let answer = answer.map_err(|_| failed("its response contains no token".to_owned()))?;
     Ok(answer.value)
 }
 

@@ -209,7 +209,7 @@ impl OpenBaoSession {
                 }
                 Err(failure) => {
                     left = left.checked_div(3).unwrap_or_default();
-                    let then = "trying again; if this lasts, start the command again, for its credentials end";
+                    let then = "retrying; if this persists, restart the command, because its credentials will expire";
                     complaints.warn_once(&failure, then);
                 }
             }
@@ -253,7 +253,7 @@ impl OpenBaoSession {
             .send(Method::POST, path, &nothing, Some(&self.token));
         if let Err(failure) = answer.await {
             let failure = failure.why_not("revoke the credentials of the command");
-            print_note(&format!("{failure}\nthey end by themselves"));
+            print_note(&format!("{failure}\nthey expire automatically"));
         }
     }
 }
@@ -278,7 +278,7 @@ impl RequestFailure {
 impl OpenBaoServer {
     fn from_args(args: &OpenBaoArgs, context: &Context) -> Result<Self, Failure> {
         let address = args.bao_address.clone().ok_or_else(|| {
-            let what = "nothing says where OpenBao or Vault is";
+            let what = "the address of OpenBao or Vault is not set";
             Failure::new("MM-3752", Exit::Usage, what)
                 .with_next_step("add --bao-address https://HOST:8200, or set BAO_ADDR")
         })?;
@@ -292,10 +292,10 @@ impl OpenBaoServer {
         };
         let target =
             web_dial_target(&context.host, address.host_and_port(), trust).map_err(|error| {
-                let what = "no certificate can vouch for OpenBao";
+                let what = "there is no CA certificate to verify OpenBao with";
                 Failure::new("MM-3752", Exit::Usage, what)
                     .with_cause(&error)
-                    .with_next_step("name a file with its authority: --bao-ca FILE")
+                    .with_next_step("specify its CA certificate: --bao-ca FILE")
             })?;
         let client = HttpClient {
             network: Arc::clone(&context.host.network),
@@ -362,7 +362,7 @@ fn errors(answer: &Response<Bytes>) -> String {
     let reasons = lines.filter(|line| !line.is_empty() && !line.ends_with("occurred:"));
     let reasons: Vec<&str> = reasons.collect();
     match reasons.is_empty() {
-        true => format!("it answers {}", answer.status()),
+        true => format!("it returned {}", answer.status()),
         false => reasons.join("; "),
     }
 }
@@ -377,8 +377,7 @@ fn parse<T: for<'de> Deserialize<'de>>(
 
 fn unreadable(operation: &str) -> Failure {
     let what = format!("cannot {operation} in OpenBao");
-    Failure::new("MM-3752", Exit::Failure, what)
-        .with_reason("its answer is not what OpenBao and Vault say")
+    Failure::new("MM-3752", Exit::Failure, what).with_reason("it returned an invalid response")
 }
 
 #[cfg(test)]

@@ -121,11 +121,11 @@ impl SecretFile {
 /// Warns about a failure to get a secret, and removes its file if access was denied.
 fn report_failure(path: &Path, failure: &Failure, warnings: &mut RetryWarnings, context: &Context) {
     if failure.exit() != Exit::Denied {
-        return warnings.warn_once(failure, "trying again; the file stays as it is");
+        return warnings.warn_once(failure, "retrying; the file is unchanged");
     }
     match context.remove(path) {
-        Ok(_) => warnings.warn_once(failure, "the file is gone; trying again"),
-        Err(failure) => warnings.warn_once(&failure, "its secret was withdrawn; trying again"),
+        Ok(_) => warnings.warn_once(failure, "the file was removed; retrying"),
+        Err(failure) => warnings.warn_once(&failure, "its secret was withdrawn; retrying"),
     }
 }
 
@@ -137,7 +137,7 @@ fn write(path: &Path, value: &SecretBytes, context: &Context) -> Result<(), Fail
 fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     #[expect(
         clippy::disallowed_methods,
-        reason = "the system says in the environment where short-lived files belong"
+        reason = "the environment names the directory for temporary files"
     )]
     let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let places = own.into_iter().chain([PathBuf::from(SHARED_MEMORY)]);
@@ -145,7 +145,7 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
         .filter(|place| place.is_absolute())
         .find(|place| is_in_memory(place));
     let above = above.ok_or_else(|| {
-        let what = "this machine has no place in memory for files with secrets";
+        let what = "this machine has no in-memory file system for secret files";
         Failure::new("MM-3753", Exit::Usage, what).with_next_step(format!(
             "mount a tmpfs at {SHARED_MEMORY}, or name one in XDG_RUNTIME_DIR; or use --secret instead of --secret-file"
         ))
