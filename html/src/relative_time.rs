@@ -51,8 +51,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_two_largest_units_are_told() {
-        for (seconds, told) in [
+    fn a_duration_shows_its_two_largest_units() {
+        for (seconds, expected) in [
             (0, "0 s"),
             (59, "59 s"),
             (60, "1 min"),
@@ -61,7 +61,7 @@ mod tests {
             (86_400 * 3 + 3_600 * 4 + 59, "3 d 4 h"),
             (86_400 * 800, "2 y 70 d"),
         ] {
-            assert_eq!(format_duration(Duration::from_secs(seconds)), told);
+            assert_eq!(format_duration(Duration::from_secs(seconds)), expected);
         }
         let at = |seconds| Timestamp::from_unix_secs(seconds);
         assert_eq!(format_relative_time(at(100), at(40)), "in 1 min");

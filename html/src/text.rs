@@ -1,5 +1,17 @@
 //! Formats text for display.
 
+use std::fmt::Display;
+
+/// Formats a number with a regular noun in the singular or plural: `1 entry`, `2 entries`.
+pub fn count(number: impl Display, noun: &str) -> String {
+    let number = number.to_string();
+    match noun.strip_suffix('y') {
+        _ if number == "1" => format!("1 {noun}"),
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{number} {stem}ies"),
+        _ => format!("{number} {noun}s"),
+    }
+}
+
 /// The length at which text is truncated to keep a page readable.
 #[derive(Debug, Clone, Copy)]
 pub enum LengthLimit {
@@ -33,6 +45,14 @@ impl LengthLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_noun_agrees_with_its_number() {
+        assert_eq!(count(1, "entry"), "1 entry");
+        assert_eq!(count(0, "entry"), "0 entries");
+        assert_eq!(count(2, "API key"), "2 API keys");
+        assert_eq!(count(11, "node"), "11 nodes");
+    }
 
     #[test]
     fn a_long_text_keeps_its_two_ends() {

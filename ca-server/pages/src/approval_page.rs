@@ -117,8 +117,8 @@ impl IntoResponse for PageError {
     }
 }
 
-fn not_found(item: &str) -> PageError {
-    let message = format!("{}: {item} does not exist", code::NOT_FOUND);
+fn not_found(problem: &str) -> PageError {
+    let message = format!("{}: {problem}", code::NOT_FOUND);
     PageError(StatusCode::NOT_FOUND, message)
 }
 
@@ -136,7 +136,7 @@ impl ApprovalPages {
         };
         self.gate.admit(&source)?;
         let page = self.consensus.read(State::approval_page).ok_or_else(|| {
-            not_found("the page for authenticators, which an admin names with `mintmark governance approvals --page URL`,")
+            not_found("the approval page is not configured: an admin can enable it with `mintmark governance approvals --page URL`")
         })?;
         Ok((source, page))
     }
@@ -152,22 +152,23 @@ async fn show_request(
         let request = state.action_request(&id.parse::<RequestId>().ok()?)?;
         Some((request.clone(), state.action_sha256(request)))
     });
-    let waits = |(request, _): &(ActionRequest, _)| {
+    let is_pending = |(request, _): &(ActionRequest, _)| {
         request.state() == RequestState::Open || request.confirm_by_ms != 0
     };
-    let found = found.filter(waits);
+    let found = found.filter(is_pending);
     let (request, action) =
-        found.ok_or_else(|| not_found("a request that waits for an approval"))?;
-    let words = describe_request(&request.action, &request.changes);
-    let words = words.ok_or_else(|| not_found("a description of the request in this release"))?;
+        found.ok_or_else(|| not_found("no request with this ID is awaiting approval"))?;
+    let description = describe_request(&request.action, &request.changes);
+    let description =
+        description.ok_or_else(|| not_found("this release cannot describe the request"))?;
     let body = html! {
         main data-host=(page.host()) data-challenge=(URL_SAFE_NO_PAD.encode(action)) {
             @if request.confirm_by_ms == 0 {
-                h1 { "Do you approve this?" }
+                h1 { "Do you approve this request?" }
             } @else {
-                h1 { "This was done without approval. Do you confirm it?" }
+                h1 { "This action was performed without approval. Do you confirm it?" }
             }
-            ul.card { @for line in &words { li { (line) } } }
+            ul.card { @for line in &description { li { (line) } } }
             dl {
                 dt { "Asked by" } dd { (request.requester) }
                 dt { "Reason" } dd { @if request.reason.is_empty() { "none given" } @else { (request.reason) } }
@@ -197,7 +198,7 @@ async fn approve(
     let request: RequestId = id.parse().map_err(|error| invalid("request", error))?;
     let assertion = form
         .to_assertion()
-        .ok_or_else(|| invalid("signature", "cannot be read"))?;
+        .ok_or_else(|| invalid("signature", "is malformed"))?;
     let approval = ApproveAction {
         id: request.to_string(),
         assertion: Some(assertion),
@@ -208,12 +209,12 @@ async fn approve(
     let known = pages.consensus.read(known).unwrap_or_default();
     Ok(match known.state() {
         RequestState::Open => format!(
-            "You have approved it. {} of {} approvals are there.",
+            "You have approved it. The request has {} of {} required approvals.",
             known.approvals.len(),
             known.approvals_needed
         ),
         RequestState::Failed | RequestState::Void => {
-            "You have approved it, but the cluster could not do it any more.".to_owned()
+            "You have approved it, but the cluster could no longer execute the action.".to_owned()
         }
         _ => "You have approved it. You can close this page.".to_owned(),
     })
@@ -222,20 +223,20 @@ async fn approve(
 async fn show_registration(
     Shared(pages): Shared<Arc<ApprovalPages>>,
     Extension(info): Extension<ConnectionInfo>,
-    Query(asked): Query<RegistrationQuery>,
+    Query(query): Query<RegistrationQuery>,
 ) -> Result<Response, PageError> {
     let (_, page) = pages.admit(&info)?;
-    let operator = asked.operator.as_str();
+    let operator = query.operator.as_str();
     let id = SpiffeId::parse(operator).ok().and_then(|id| id.operator());
-    let id = id.ok_or_else(|| not_found("such an operator"))?;
+    let id = id.ok_or_else(|| not_found("the SPIFFE ID does not identify an operator"))?;
     let title = "Add an authenticator";
     let challenge = URL_SAFE_NO_PAD.encode(registration_challenge(operator));
     let body = html! {
         main data-host=(page.host()) data-challenge=(challenge) data-user=(id) {
             h1 { (title) }
             p {
-                "With a security key, a phone or this computer, you then approve as " (operator)
-                ". It has to ask for a PIN, a finger or a face."
+                "Register a security key, a phone or this computer to approve requests as " (operator)
+                ". The authenticator must perform user verification (PIN or biometric)."
             }
             (sign_button("Add"))
         }

@@ -44,15 +44,15 @@ Examples:
   mintmark report crypto
   mintmark report crypto -o cyclonedx > crypto.cdx.json
 
-CycloneDX is the format of tools that look for algorithms which have to be replaced.")]
+Inventory tools read the CycloneDX output to find algorithms that must be replaced.")]
     Crypto,
     /// Verify a report offline.
     #[command(after_help = "\
 Example:
   mintmark report verify soc2.html --vkey 'example.org/audit/1+…'
 
-The command asks no server. The key comes from the operator of the cluster, who gets it from `mintmark audit verify`.
-The exit code is 8 if a single character was changed.")]
+The command contacts no server. Ask the cluster's operator for the key, which `mintmark audit verify` prints.
+The exit code is 8 if the file was modified.")]
     Verify(VerifyArgs),
 }
 
@@ -73,7 +73,7 @@ Examples:
   mintmark report soc2 --since 90d -o html > soc2.html  a file for auditors
   mintmark report iso-27001 --since 2027-01-01 --until 2027-04-01 -o json > q1.json
 
-A file can be checked on any machine: mintmark report verify FILE --vkey KEY";
+Verify a file on any machine: mintmark report verify FILE --vkey KEY";
 
 /// Flags shared by the compliance reports.
 #[derive(Debug, Args)]
@@ -148,7 +148,7 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
     });
     output.print_records(controls, "controls")?;
     print_note(&format!(
-        "{}, {} to {}, about {}. For auditors: -o html or -o json, which others can verify.",
+        "{}, {} to {}, covering {}. Use -o html or -o json for a file that auditors can verify.",
         report.title, report.since, report.until, report.scope
     ));
     Ok(())
@@ -184,9 +184,11 @@ pub fn verify_report(
 ) -> Result<(), Failure> {
     let text = decode_text(path, content)?;
     let verified = mintmark_reports::verify_report(&text, verifier).map_err(|why| {
-        tampered_log_error(format!("{} is not a report as it was made", path.display()))
+        tampered_log_error(format!("{} is not an authentic report", path.display()))
             .with_reason(why)
-            .with_next_step("get the file again from whoever made it, and the key from the operator of the cluster")
+            .with_next_step(
+                "request the file again from its author, and the key from the cluster's operator",
+            )
     })?;
     let (report, event) = (verified.report, verified.record);
     let recorded_at = Timestamp::from_unix_millis(event.time_ms).to_string();
@@ -201,12 +203,12 @@ pub fn verify_report(
         "recorded_at": recorded_at => label("recorded"), text(format!("{recorded_at} by {}", event.actor));
         "recorded_by": event.actor;
         "leaf": event.index => label("log"), text(format!("{}, leaf {}", verifier.name(), event.index));
-        "samples": samples => label("verified"), text(format!("every character, and {samples} sample leaves"));
+        "samples": samples => label("verified"), text(format!("the entire file and its sample events ({samples})"));
         "log": verifier.name();
     })?;
     if !context.output.is_machine_readable() {
         print_note(
-            "The log proves who recorded this report and when. Its figures can be counted again in a copy of the log.",
+            "The audit log proves who recorded this report and when. To check its figures, recompute them from a copy of the log.",
         );
     }
     Ok(())

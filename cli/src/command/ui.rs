@@ -15,11 +15,11 @@ use mintmark_runtime::task::Tasks;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The page says what expires next, who has an identity, why a process or pod has none, and who changed something. It reads
-the cluster with your rights, as commands do, and changes nothing. It ends with this command.
+The console shows what expires next, who has an identity, why a process or pod has none, and who made a change. It is
+read-only, uses your own permissions, and runs until this command exits.
 
-The address works in browsers on this machine only. From another one, forward the port:
-`ssh -L 8500:127.0.0.1:8500 HOST`, then start `mintmark ui --port 8500` there and open the address here.
+The URL works only on this machine. For remote access, forward the port with `ssh -L 8500:127.0.0.1:8500 HOST`,
+run `mintmark ui --port 8500` on that host, and open the URL locally.
 
 Examples:
   mintmark ui
@@ -62,8 +62,8 @@ pub async fn run(args: UiArgs, context: &Context) -> Result<(), Failure> {
     let opened =
         !args.no_browser && browser::open(&format!("{origin}{}", access.one_time_login_link()));
     print_note(match opened {
-        true => "Your browser opens it. Ctrl-C ends the page.",
-        false => "Open this address in a browser on this machine. Ctrl-C ends the page.",
+        true => "Opening the console in your browser. Press Ctrl-C to stop it.",
+        false => "Open this URL in a browser on this machine. Press Ctrl-C to stop the console.",
     });
     let server = HttpServer::new(console_router(access, connection));
     let (tasks, (_running, watch)) = (Tasks::new(), drain());

@@ -21,7 +21,7 @@ pub struct UiAuthenticator {
     cookie: String,
     key: String,
     /// A single-use key for the browser that this command launches, since other users can see process arguments.
-    key_for_once: Mutex<Option<String>>,
+    one_time_key: Mutex<Option<String>>,
 }
 
 /// Returns 256 random bits in base64url.
@@ -39,7 +39,7 @@ impl UiAuthenticator {
             secret_path_prefix: draw_secret(entropy),
             cookie: draw_secret(entropy),
             key: draw_secret(entropy),
-            key_for_once: Mutex::new(Some(draw_secret(entropy))),
+            one_time_key: Mutex::new(Some(draw_secret(entropy))),
         }
     }
 
@@ -55,16 +55,16 @@ impl UiAuthenticator {
 
     /// Returns a login path that can be used once.
     pub fn one_time_login_link(&self) -> String {
-        let key = self.key_for_once.lock();
+        let key = self.one_time_key.lock();
         let key = key.unwrap_or_else(PoisonError::into_inner).clone();
         format!("/?key={}", key.unwrap_or_default())
     }
 
     /// Returns the session cookie if the key is valid.
     pub fn exchange_key_for_cookie(&self, presented_key: &str) -> Option<String> {
-        let for_once = self.key_for_once.lock();
-        let mut for_once = for_once.unwrap_or_else(PoisonError::into_inner);
-        let is_first = for_once
+        let one_time_key = self.one_time_key.lock();
+        let mut one_time_key = one_time_key.unwrap_or_else(PoisonError::into_inner);
+        let is_first = one_time_key
             .take_if(|key| is_same(key, presented_key))
             .is_some();
         if !is_first && !is_same(&self.key, presented_key) {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_lets_a_browser_in_and_the_one_for_once_only_once() {
+    fn login_links_yield_a_cookie_and_the_one_time_link_works_once() {
         let access = UiAuthenticator::new(&SeededEntropy::new(1));
         let key = |link: String| link.strip_prefix("/?key=").unwrap().to_owned();
         let (printed, once) = (key(access.login_link()), key(access.one_time_login_link()));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_this_machine_are_answered() {
+    fn only_loopback_host_names_are_accepted() {
         let ours = |hosts: &[&str]| has_loopback_host(&headers(header::HOST, hosts));
         for host in ["127.0.0.1:8500", "127.0.0.1", "localhost:9", "[::1]:80"] {
             assert!(ours(&[host]), "{host}");

@@ -111,8 +111,8 @@ pub async fn list_changes(
         links.push(("Older", all(issued, &older_than)));
     }
     links.push(match query.include_issuances {
-        true => ("Without issued SVIDs", all("", "")),
-        false => ("With issued SVIDs", all("yes", "")),
+        true => ("Hide issued SVIDs", all("", "")),
+        false => ("Show issued SVIDs", all("yes", "")),
     });
     Ok(PageContent {
         summary: String::new(),
@@ -120,7 +120,7 @@ pub async fn list_changes(
             heading: "",
             columns: vec!["What", "When", "By", "In the log"],
             rows,
-            empty_message: "The audit log has nothing about this that you may see.",
+            empty_message: "No matching audit events are visible to you.",
         }],
         links,
         command: connection.command(&command(&search)),
@@ -179,7 +179,7 @@ fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
     let is_denied = leaf.decision == mintmark_state::DECISION_DENIED;
     let mut what = format!("{} {}", leaf.action, short_id(subject));
     if is_denied {
-        what.push_str(&format!(" was refused: {}", leaf.reason));
+        what.push_str(&format!(" was denied: {}", leaf.reason));
     }
     let what = Cell::from(what).needs_attention_if(is_denied);
     let what = match SpiffeId::parse(subject) {
@@ -200,8 +200,8 @@ pub fn describe_actor(actor: &str, names: &BTreeMap<String, String>) -> String {
     let name = operator.and_then(|id| names.get(&id.to_string()));
     match (name, actor) {
         (Some(name), _) => name.clone(),
-        (None, "local") => "the administrator of a server".to_owned(),
-        (None, "nobody") => "a caller without an identity, such as a new machine".to_owned(),
+        (None, "local") => "a local administrator".to_owned(),
+        (None, "nobody") => "an unauthenticated caller, such as a new node".to_owned(),
         (None, actor) => short_id(actor),
     }
 }
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_about_is_a_workload_an_agent_or_an_entry() {
+    fn the_subject_is_a_workload_an_agent_or_an_entry() {
         let search = |about: &str| {
             let about = about.to_owned();
             let query = ChangesQuery {
@@ -266,9 +266,6 @@ mod tests {
             describe_actor(&operator, &BTreeMap::new()),
             short_id(&operator)
         );
-        assert_eq!(
-            describe_actor("local", &names),
-            "the administrator of a server"
-        );
+        assert_eq!(describe_actor("local", &names), "a local administrator");
     }
 }

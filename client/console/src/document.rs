@@ -88,7 +88,7 @@ impl Page<'_> {
             script src="page.js" defer {}
         };
         let body = html! {
-            a.skip href="#main" { "Skip to the answer" }
+            a.skip href="#main" { "Skip to content" }
             header {
                 a.home href="./" { (home) }
                 nav aria-label="Questions" {
@@ -159,7 +159,7 @@ impl Page<'_> {
                 ul.links { @for (label, href) in &content.links { li { a href=(href) { (label) } } } }
             }
             @if !content.command.is_empty() {
-                p.command { "The same in a terminal: " code { (content.command) } }
+                p.command { "Equivalent command: " code { (content.command) } }
             }
         }
     }
@@ -180,8 +180,8 @@ fn render_failure(failure: &Failure) -> Markup {
 pub fn render_access_denied() -> String {
     let body = html! {
         p {
-            "This page is for the browser of who started it. Open the address that " code { "mintmark ui" }
-            " printed in its terminal. If it ended since, start it again."
+            "This browser is not signed in to the console. Open the URL that " code { "mintmark ui" }
+            " printed. If the command has exited, run it again."
         }
     };
     let document = Document {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_others_are_never_markup() {
+    fn untrusted_text_never_becomes_markup() {
         let evil = "\"><script>alert(1)</script>'\u{202e}";
         let cell = Cell::from(evil).with_link(page_url("identity", &[("id", evil)]));
         let answer = PageContent {
@@ -237,9 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn a_field_has_a_label_and_the_menu_says_where_one_is() {
+    fn the_search_field_has_a_label_and_the_menu_marks_the_current_page() {
         let html = render("web", Ok(PageContent::default()));
-        assert!(html.contains(">Mintmark</a><nav") && !html.contains("You are"));
+        assert!(html.contains(">Mintmark</a><nav") && !html.contains("Signed in as"));
         assert!(html.contains("<label for=\"question\">") && html.contains("id=\"question\""));
         assert!(
             html.contains("href=\"identities\" aria-current=\"page\""),

@@ -6,6 +6,7 @@ use mintmark_cli_common::agent_presence::{fetch_agent_presence, format_node_name
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::table::{Cell, Table};
+use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
@@ -36,14 +37,16 @@ pub async fn find_identities(
 ) -> Result<PageContent, Failure> {
     let mut client =
         ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let asked = wire::FindEntriesRequest {
+    let request = wire::FindEntriesRequest {
         text: text.to_owned(),
         page_size: PAGE_SIZE,
         page_token: page_token.to_owned(),
     };
     let found = connection
         .consistency
-        .send_request("find entries", asked, |asked| client.find_entries(asked))
+        .send_request("find entries", request, |request| {
+            client.find_entries(request)
+        })
         .await?;
     let row = |entry: &Entry| {
         let identity = page_url("identity", &[("id", &entry.spiffe_id)]);
@@ -51,7 +54,7 @@ pub async fn find_identities(
             Cell::from(short_id(&entry.spiffe_id)).with_link(identity),
             Cell::from(selectors(entry)),
             Cell::from(short_id(&entry.parent_id)),
-            end(entry),
+            expiry(entry),
         ]
     };
     let next = match found.next_page_token.as_str() {
@@ -67,7 +70,7 @@ pub async fn find_identities(
             heading: "",
             columns: vec!["SPIFFE ID", "Given to", "Below", "Expires"],
             rows: found.entries.iter().map(row).collect(),
-            empty_message: "No registration entry that you may see has all these words.",
+            empty_message: "No registration entry visible to you matches all search terms.",
         }],
         links: next,
         command: match text.is_empty() {
@@ -91,51 +94,45 @@ pub async fn show_identity(
 ) -> Result<PageContent, Failure> {
     let id = SpiffeId::parse(id.trim()).map_err(|e| {
         let what = format!("{:?} is not a SPIFFE ID", id.trim());
-        let next = "enter a part of it above, and choose one of those that are found";
+        let next = "search for part of the ID above, then select a result";
         let failure = Failure::new("MM-3015", Exit::Usage, what);
         failure.with_cause(&e).with_next_step(next)
     })?;
     let id = id.as_str();
     let mut client =
         ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let asked = wire::ExplainEntriesRequest {
+    let request = wire::ExplainEntriesRequest {
         spiffe_id: id.to_owned(),
         selectors: Vec::new(),
     };
     let (registered, held) = tokio::join!(
-        send_request("find entries", client.explain_entries(asked)),
+        send_request("find entries", client.explain_entries(request)),
         held_svids(connection, channel, id),
     );
     let (registered, held) = (registered?.matches, held?);
-    let machines = MachineNames::of(&registered, &held, channel).await;
+    let nodes = NodeNames::of(&registered, &held, channel).await;
     let now = connection.now();
     let about = |page| page_url(page, &[("about", id)]);
     Ok(PageContent {
         summary: summary(id, registered.len(), held.len()),
         tables: vec![
             Table {
-                heading: "Who may get it",
+                heading: "Registration entries",
                 columns: vec!["Given to", "Below", "Machines", "Expires"],
-                rows: registered
-                    .iter()
-                    .map(|one| machines.entry_row(one))
-                    .collect(),
-                empty_message: "No registration entry that you may see gives this identity.",
+                rows: registered.iter().map(|one| nodes.entry_row(one)).collect(),
+                empty_message: "No registration entry visible to you has this SPIFFE ID.",
             },
             Table {
-                heading: "Who has it now",
+                heading: "Current holders",
                 columns: vec!["Machine", "Valid until", "Kind", "In the log"],
-                rows: held
-                    .iter()
-                    .map(|leaf| machines.svid_row(leaf, now))
-                    .collect(),
-                empty_message: "No SVID for it is valid now.",
+                rows: held.iter().map(|leaf| nodes.svid_row(leaf, now)).collect(),
+                empty_message: "This identity has no valid SVID.",
             },
         ],
         links: vec![
             ("Who changed it?", about("changes")),
             (
-                "Why does a process not get it?",
+                "Why does a process not receive it?",
                 page_url("why", &[("subject", id)]),
             ),
         ],
@@ -144,17 +141,10 @@ pub async fn show_identity(
 }
 
 fn summary(id: &str, entries: usize, svids: usize) -> String {
-    let count = |number: usize, one: &str, several: &str| match number {
-        1 => format!("1 {one}"),
-        number => format!("{number} {several}"),
-    };
-    let entries = count(entries, "entry gives", "entries give");
-    let most = u64::try_from(svids).is_ok_and(|count| count >= SVIDS_MAX);
-    let svids = match most {
-        true => format!("at least {svids} SVIDs are"),
-        false => count(svids, "SVID is", "SVIDs are"),
-    };
-    format!("{entries} {id}, and {svids} valid now.")
+    let is_capped = u64::try_from(svids).is_ok_and(|svids| svids >= SVIDS_MAX);
+    let at_least = if is_capped { "at least " } else { "" };
+    let (entries, svids) = (count(entries, "entry"), count(svids, "valid SVID"));
+    format!("{id} has {entries} and {at_least}{svids}.")
 }
 
 /// Returns the issuance events of currently valid SVIDs, newest first.
@@ -188,9 +178,9 @@ async fn held_svids(
 }
 
 /// Node display names by agent.
-struct MachineNames(BTreeMap<String, String>);
+struct NodeNames(BTreeMap<String, String>);
 
-impl MachineNames {
+impl NodeNames {
     async fn of(registered: &[Match], held: &[Leaf], channel: &Channel) -> Self {
         let serving = registered
             .iter()
@@ -220,11 +210,11 @@ impl MachineNames {
     fn entry_row(&self, found: &Match) -> Vec<Cell> {
         let entry = found.entry.clone().unwrap_or_default();
         let first = found.agents.iter().take(AGENTS_MAX);
-        let mut machines: Vec<String> = first.map(|agent| self.name(agent)).collect();
+        let mut nodes: Vec<String> = first.map(|agent| self.name(agent)).collect();
         match found.agents.len() {
-            0 => machines.push("none: no attested node has this parent".to_owned()),
+            0 => nodes.push("none: no attested node has this parent".to_owned()),
             count if count > AGENTS_MAX => {
-                machines.push(format!("and {} more", count.saturating_sub(AGENTS_MAX)));
+                nodes.push(format!("and {} more", count.saturating_sub(AGENTS_MAX)));
             }
             _ => {}
         }
@@ -232,8 +222,8 @@ impl MachineNames {
         vec![
             Cell::from(selectors(&entry)).with_link(changes),
             Cell::from(short_id(&entry.parent_id)),
-            Cell::from(machines.join(", ")).needs_attention_if(found.agents.is_empty()),
-            end(&entry),
+            Cell::from(nodes.join(", ")).needs_attention_if(found.agents.is_empty()),
+            expiry(&entry),
         ]
     }
 
@@ -266,7 +256,7 @@ fn selectors(entry: &Entry) -> String {
     texts.join(" ")
 }
 
-fn end(entry: &Entry) -> Cell {
+fn expiry(entry: &Entry) -> Cell {
     match entry.expires_at_seconds {
         0 => Cell::from(""),
         seconds => Cell::from(Timestamp::from_unix_secs(seconds)),
@@ -278,14 +268,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_counts_entries_and_svids() {
+    fn the_summary_counts_entries_and_svids() {
         let id = "spiffe://example.org/web";
         let say = |entries, svids| summary(id, entries, svids).replace(id, "it");
-        assert_eq!(say(1, 1), "1 entry gives it, and 1 SVID is valid now.");
-        assert_eq!(say(2, 0), "2 entries give it, and 0 SVIDs are valid now.");
+        assert_eq!(say(1, 1), "it has 1 entry and 1 valid SVID.");
+        assert_eq!(say(2, 0), "it has 2 entries and 0 valid SVIDs.");
         assert_eq!(
             say(2, 100),
-            "2 entries give it, and at least 100 SVIDs are valid now."
+            "it has 2 entries and at least 100 valid SVIDs."
         );
     }
 }

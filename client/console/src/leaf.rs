@@ -34,17 +34,17 @@ pub async fn show_leaf(
     let text = number.to_string();
     let (summary, links) = match prove(connection, channel, number, &bytes).await? {
         None => (
-            "The log is signed every few seconds. Reload the page to see the proof.".to_owned(),
+            "No signed checkpoint includes this event yet. Reload the page in a few seconds to see its proof.".to_owned(),
             Vec::new(),
         ),
         Some((proof, key)) => {
             // A verifier key consists of the name, the key hash and the key.
             let log = key.split('+').next().unwrap_or_default();
             let summary =
-                format!("Leaf {number} is in the signed log {log}: the proof is verified.");
+                format!("Audit event {number} is included in the log {log}: the proof is verified.");
             // Others cannot verify the proof of an erased leaf.
             let link = (!is_erased(&proof.extra))
-                .then(|| ("Save the proof", page_url("proof", &[("number", &text)])));
+                .then(|| ("Download the proof", page_url("proof", &[("number", &text)])));
             (summary, link.into_iter().collect())
         }
     };
@@ -76,8 +76,8 @@ pub async fn leaf_proof(
 }
 
 fn missing(number: u64) -> Failure {
-    let what = format!("the log has no leaf {number} that you may see");
-    let next = "look for it with `mintmark audit list`, which shows the leaves that you may see";
+    let what = format!("audit event {number} does not exist or is not visible to you");
+    let next = "run `mintmark audit list` to see the events that are visible to you";
     Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next)
 }
 
@@ -87,14 +87,14 @@ async fn read_leaf(
     number: u64,
 ) -> Result<Vec<u8>, Failure> {
     let mut client = audit_client(channel);
-    let asked = wire::TailRequest {
+    let request = wire::TailRequest {
         start: number,
         limit: 1,
         ..wire::TailRequest::default()
     };
     let mut stream = connection
         .consistency
-        .send_request("read the log", asked, |asked| client.tail(asked))
+        .send_request("read the log", request, |request| client.tail(request))
         .await?;
     let first = stream.message().await;
     let first = first.map_err(|status| Failure::from_status("read the log", &status))?;
@@ -112,11 +112,11 @@ async fn prove(
     bytes: &[u8],
 ) -> Result<Option<(OfflineProof, String)>, Failure> {
     let mut client = audit_client(channel);
-    let asked = wire::GetCheckpointRequest {};
+    let request = wire::GetCheckpointRequest {};
     let checkpoint = connection
         .consistency
-        .send_request("get the checkpoint", asked, |asked| {
-            client.get_checkpoint(asked)
+        .send_request("get the checkpoint", request, |request| {
+            client.get_checkpoint(request)
         })
         .await?;
     if checkpoint.size <= number {
@@ -124,17 +124,17 @@ async fn prove(
     }
     let info = client.get_log_info(wire::GetLogInfoRequest {});
     let key = send_request("read the log", info).await?.vkey;
-    let asked = wire::GetInclusionProofRequest {
+    let request = wire::GetInclusionProofRequest {
         leaf_index: number,
         tree_size: checkpoint.size,
     };
-    let path = send_request("prove the leaf", client.get_inclusion_proof(asked)).await?;
+    let path = send_request("prove the leaf", client.get_inclusion_proof(request)).await?;
     let hashes = path
         .hashes
         .iter()
         .map(|hash| Hash::try_from(hash.as_slice()));
     let broken = |cause: &dyn std::error::Error| {
-        let what = format!("the log does not prove that it has leaf {number}");
+        let what = format!("the inclusion proof of audit event {number} is invalid");
         Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(cause)
     };
     let proof = OfflineProof {

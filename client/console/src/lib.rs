@@ -11,7 +11,7 @@
 mod access;
 mod changes;
 mod document;
-mod home;
+mod expiring;
 mod identities;
 mod leaf;
 mod operator;

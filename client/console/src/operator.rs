@@ -89,7 +89,7 @@ impl Operator {
         let mut cluster =
             ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let (who, status) = tokio::join!(
-            send_request("find out who you are", sign_in.who_am_i(WhoAmIRequest {})),
+            send_request("identify the caller", sign_in.who_am_i(WhoAmIRequest {})),
             cluster.get_status(GetStatusRequest {}),
         );
         Ok(Self {
@@ -113,13 +113,13 @@ impl Operator {
             return String::new();
         }
         let who = match (self.who.name.as_str(), self.who.caller.as_str()) {
-            ("", "local") => "the administrator of this server",
+            ("", "local") => "the local administrator",
             ("", caller) => caller,
             (name, _) => name,
         };
         match self.who.roles.as_slice() {
-            [] => format!("You are {who}, and have no role"),
-            roles => format!("You are {who}: {}", roles.join(", ")),
+            [] => format!("Signed in as {who} (no role)"),
+            roles => format!("Signed in as {who} ({})", roles.join(", ")),
         }
     }
 
@@ -130,8 +130,8 @@ impl Operator {
         let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
         match silent.as_slice() {
             [] => None,
-            [one] => Some(format!("{one} does not answer.")),
-            several => Some(format!("{} do not answer.", several.join(", "))),
+            [one] => Some(format!("{one} is unreachable.")),
+            several => Some(format!("{} are unreachable.", several.join(", "))),
         }
     }
 }
@@ -154,14 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn the_page_says_who_looks_and_how_far() {
+    fn the_header_names_the_operator_and_their_roles() {
         let tenant = operator("spiffe://example.org/x", "ada", &["tenant /shop"]);
-        assert_eq!(tenant.describe(), "You are ada: tenant /shop");
+        assert_eq!(tenant.describe(), "Signed in as ada (tenant /shop)");
         assert_eq!(tenant.trust_domain(), "example.org");
         let nobody = operator("spiffe://example.org/x", "", &[]);
         assert_eq!(
             nobody.describe(),
-            "You are spiffe://example.org/x, and have no role"
+            "Signed in as spiffe://example.org/x (no role)"
         );
     }
 }

@@ -1,5 +1,5 @@
 "use strict";
-// The page works without this. It adds a key for the search field, and a button that copies the command.
+// Optional enhancements: a keyboard shortcut for the search field, and a button that copies the command.
 document.addEventListener("keydown", (event) => {
   const field = document.querySelector("input[type=search]");
   const isTyping = event.target instanceof HTMLInputElement;

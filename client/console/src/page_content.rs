@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_in_a_parameter_stays_in_it() {
+    fn query_parameters_are_percent_encoded() {
         let href = page_url("identity", &[("id", "spiffe://a/b?c&d=\"e\"#")]);
         assert_eq!(
             href,

@@ -4,6 +4,7 @@ use mintmark_cli_common::explain::{ExplainSubject, Explanation, RegisteredEntry,
 use mintmark_cli_common::selector_typos;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::table::{Cell, Table};
+use mintmark_html::text::count;
 use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
@@ -36,12 +37,12 @@ pub async fn explain_subject(
 fn parse_subject(text: &str) -> Result<ExplainSubject, Failure> {
     let wrong = |why: String| {
         let what = format!(
-            "{:?} is no process, pod, selector or SPIFFE ID",
+            "{:?} is not a process ID, pod, selector or SPIFFE ID",
             text.trim()
         );
         Failure::new("MM-3015", Exit::Usage, what)
             .with_reason(why)
-            .with_next_step("write a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
+            .with_next_step("enter a process ID such as 4711, a pod as namespace/name, selectors such as k8s:ns:shop, or a SPIFFE ID")
     };
     let text = text.trim();
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -49,7 +50,7 @@ fn parse_subject(text: &str) -> Result<ExplainSubject, Failure> {
         let pid = pid.filter(|pid| *pid > 0);
         return pid
             .map(ExplainSubject::Process)
-            .ok_or_else(|| wrong("no process has this number".to_owned()));
+            .ok_or_else(|| wrong("the process ID is out of range".to_owned()));
     }
     if text.contains("://") {
         let id = SpiffeId::parse(text);
@@ -130,11 +131,8 @@ fn tables(found: &Explanation) -> Vec<Table> {
         found.is_for_any_machine && one.missing.is_empty() && !one.agents.is_empty()
     };
     let fitting = found.registered.iter().filter(is_fitting).map(|one| {
-        let machines = match one.agents.len() {
-            1 => "on 1 machine".to_owned(),
-            several => format!("on {several} machines"),
-        };
-        vec![identity(&one.spiffe_id), Cell::from(machines)]
+        let nodes = format!("on {}", count(one.agents.len(), "node"));
+        vec![identity(&one.spiffe_id), Cell::from(nodes)]
     });
     let near = found
         .near
@@ -153,28 +151,24 @@ fn tables(found: &Explanation) -> Vec<Table> {
     let elsewhere = elsewhere.map(|one| (&one.spiffe_id, &one.missing, !one.agents.is_empty()));
     let others = near.chain(elsewhere).map(|(id, missing, is_served)| {
         let why = match (missing.as_slice(), is_served) {
-            ([], true) => "is for other machines".to_owned(),
-            ([], false) => "no attested node has its parent".to_owned(),
-            (missing, _) => format!("also needs {}", missing.join(" ")),
+            ([], true) => "registered for other nodes".to_owned(),
+            ([], false) => "no attested node matches its parent ID".to_owned(),
+            (missing, _) => format!("also requires {}", missing.join(" ")),
         };
         vec![identity(id), Cell::from(why)]
     });
     let tables = [
         (
-            "What it gets",
+            "Matching identities",
             vec!["SPIFFE ID", "State"],
             gets.chain(fitting).take(ROWS_MAX).collect::<Vec<_>>(),
         ),
         (
-            "What it does not get",
+            "Non-matching identities",
             vec!["SPIFFE ID", "Why"],
             others.take(ROWS_MAX).collect(),
         ),
-        (
-            "Its selectors",
-            vec!["Selector"],
-            has.take(ROWS_MAX).collect(),
-        ),
+        ("Selectors", vec!["Selector"], has.take(ROWS_MAX).collect()),
     ];
     let tables = tables.into_iter().filter(|(_, _, rows)| !rows.is_empty());
     let table = |(heading, columns, rows)| Table {

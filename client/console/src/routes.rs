@@ -22,7 +22,7 @@ use super::document::{
     CHANGES, EXPIRING, EXPLAIN_MISSING_IDENTITY, IDENTITIES, Page, PageDefinition,
     render_access_denied,
 };
-use super::home;
+use super::expiring::{EXPIRING_PAGE_LIMIT, HOME_EXPIRING_LIMIT, show_expiring};
 use super::identities::{find_identities, show_identity};
 use super::leaf::{leaf_proof, show_leaf};
 use super::operator::{Operator, OperatorConnection};
@@ -58,15 +58,18 @@ pub fn console_router(access: UiAuthenticator, connection: OperatorConnection) -
         )
         .route(&at("page.js"), get(move || async move { (script, SCRIPT) }))
         .fallback(|| async { missing_page() })
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), let_in))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&state),
+            authenticate,
+        ))
         .with_state(state)
 }
 
 /// Middleware that requires the session cookie, or exchanges a login key for it.
-async fn let_in(State(page): SharedPageState, request: Request, next: Next) -> Response {
+async fn authenticate(State(page): SharedPageState, request: Request, next: Next) -> Response {
     let headers = request.headers();
     let response = if !has_loopback_host(headers) {
-        let text = "Open this page by the address that `mintmark ui` printed.\n";
+        let text = "Open the console with the URL that `mintmark ui` printed.\n";
         (StatusCode::MISDIRECTED_REQUEST, text).into_response()
     } else if page.access.has_valid_cookie(headers) {
         next.run(request).await
@@ -96,7 +99,7 @@ fn exchange_key_for_cookie(access: &UiAuthenticator, request: &Request) -> Respo
 }
 
 fn missing_page() -> Response {
-    (StatusCode::NOT_FOUND, "There is no such page.\n").into_response()
+    (StatusCode::NOT_FOUND, "Page not found.\n").into_response()
 }
 
 /// The query parameters of all pages. Missing ones are empty.
@@ -116,7 +119,7 @@ struct PageQuery {
 impl PageQuery {
     fn leaf_number(&self) -> Result<u64, Failure> {
         self.number.parse().map_err(|_| {
-            let what = format!("{:?} is not the number of a leaf", self.number);
+            let what = format!("{:?} is not a valid audit event index", self.number);
             let next = "enter a number from the column \"In the log\", such as 12";
             Failure::new("MM-3015", Exit::Usage, what).with_next_step(next)
         })
@@ -136,9 +139,9 @@ async fn show_home(State(page): SharedPageState) -> Response {
 async fn show_page(
     State(page): SharedPageState,
     Path(name): Path<String>,
-    Query(asked): Query<PageQuery>,
+    Query(query): Query<PageQuery>,
 ) -> Response {
-    match View::find(&name, asked) {
+    match View::find(&name, query) {
         Some(view) => respond(&page.connection, &view).await,
         None => missing_page(),
     }
@@ -156,23 +159,23 @@ enum View {
 }
 
 impl View {
-    fn find(name: &str, asked: PageQuery) -> Option<Self> {
+    fn find(name: &str, query: PageQuery) -> Option<Self> {
         Some(match name {
             "expiring" => Self::Expiring,
             "identities" => Self::Identities {
-                text: asked.text,
-                page: asked.page,
+                text: query.text,
+                page: query.page,
             },
-            "identity" => Self::Identity { id: asked.id },
+            "identity" => Self::Identity { id: query.id },
             "why" => Self::Reasons {
-                subject: asked.subject,
+                subject: query.subject,
             },
             "changes" => Self::Changes(ChangesQuery {
-                older_than: asked.last_seen(),
-                include_issuances: !asked.issued.is_empty(),
-                about: asked.about,
+                older_than: query.last_seen(),
+                include_issuances: !query.issued.is_empty(),
+                about: query.about,
             }),
-            "leaf" => Self::Leaf(asked),
+            "leaf" => Self::Leaf(query),
             _ => return None,
         })
     }
@@ -204,22 +207,22 @@ impl View {
         channel: &Channel,
     ) -> Result<PageContent, Failure> {
         match self {
-            Self::Home => home::home_page(connection, channel).await,
-            Self::Expiring => home::expiring_page(connection, channel).await,
+            Self::Home => show_expiring(connection, channel, HOME_EXPIRING_LIMIT).await,
+            Self::Expiring => show_expiring(connection, channel, EXPIRING_PAGE_LIMIT).await,
             Self::Identities { text, page } => {
                 find_identities(connection, channel, text, page).await
             }
             Self::Identity { id } => show_identity(connection, channel, id).await,
             Self::Reasons { subject } => explain_subject(connection, subject).await,
             Self::Changes(query) => list_changes(connection, channel, query).await,
-            Self::Leaf(asked) => show_leaf(connection, channel, asked.leaf_number()?).await,
+            Self::Leaf(query) => show_leaf(connection, channel, query.leaf_number()?).await,
         }
     }
 }
 
-async fn save_proof(State(page): SharedPageState, Query(asked): Query<PageQuery>) -> Response {
+async fn save_proof(State(page): SharedPageState, Query(query): Query<PageQuery>) -> Response {
     let proof = async {
-        let number = asked.leaf_number()?;
+        let number = query.leaf_number()?;
         let channel = page.connection.open().await?;
         let proof = leaf_proof(&page.connection, &channel, number).await?;
         Ok::<_, Failure>((number, proof))

@@ -157,10 +157,10 @@ fn answer_query(
         count: None,
         leaves: Vec::new(),
     };
-    if let Some((what, found)) = counts.get(name) {
+    if let Some((query, found)) = counts.get(name) {
         let counted = QueryResult {
             count: Some(found.count),
-            ..figure(format!("{} {what}", found.count))
+            ..figure(query.summarize(found.count))
         };
         return (counted, None);
     }
@@ -171,7 +171,7 @@ fn answer_query(
             (figure(answer.summary), answer.gap)
         }
         _ => (
-            figure("Only roles for the whole cluster see this.".to_owned()),
+            figure("This information requires a cluster-wide role.".to_owned()),
             None,
         ),
     }

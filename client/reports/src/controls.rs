@@ -67,15 +67,20 @@ pub struct Framework {
 
 pub fn load_framework(kind: &str) -> Result<Framework, Failure> {
     let wrong = |why: String| {
-        Failure::new("MM-3002", Exit::Failure, "the list of controls is damaged").with_reason(why)
+        Failure::new(
+            "MM-3002",
+            Exit::Failure,
+            "the built-in list of controls is invalid",
+        )
+        .with_reason(why)
     };
     let file: ControlFile = toml::from_str(CONTROLS).map_err(|e| wrong(e.to_string()))?;
     let table = file.framework.get(kind);
-    let table = table.ok_or_else(|| wrong(format!("there is no {kind}")))?;
+    let table = table.ok_or_else(|| wrong(format!("unknown framework {kind}")))?;
     let control = |entry: &ControlEntry| {
         let topics = entry.topics.iter().map(|name| {
             let topic = file.topic.get(name).cloned();
-            topic.ok_or_else(|| wrong(format!("there is no topic {name}")))
+            topic.ok_or_else(|| wrong(format!("unknown topic {name}")))
         });
         Ok(Control {
             id: entry.id.clone(),
@@ -107,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_control_is_shown_by_queries_that_exist_or_is_somebody_elses() {
+    fn every_control_has_known_queries_or_is_out_of_scope() {
         let file: ControlFile = toml::from_str(CONTROLS).unwrap();
         let mut ids = BTreeSet::new();
         let mut topics = BTreeSet::new();

@@ -86,9 +86,10 @@ impl CryptoInventory {
     pub async fn read(channel: &Channel) -> Result<Self, Failure> {
         let facts = ClusterFacts::read(channel).await?;
         let cluster = facts.cluster_wide.ok_or_else(|| {
-            let what = "only roles for the whole cluster see its keys";
-            Failure::new("MM-3011", Exit::Denied, what)
-                .with_next_step("ask somebody with role `auditor`, or run the command on a server")
+            let what = "listing the cluster's keys requires a cluster-wide role";
+            Failure::new("MM-3011", Exit::Denied, what).with_next_step(
+                "ask an operator with the role `auditor`, or run the command on a server",
+            )
         })?;
         let mut audit = AuditClient::new(channel.clone());
         let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
@@ -135,13 +136,13 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
         key(
             "trust-domain key",
             pin,
-            "certificates of servers, and statements to agents",
+            "signs server certificates and statements to agents",
             signing(true),
         ),
         key(
             "log key",
             key_id(vkey),
-            &format!("checkpoints of {log}"),
+            &format!("signs checkpoints of {log}"),
             vec!["Ed25519", "SHA-256"],
         ),
         secret(
@@ -154,16 +155,31 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
     for member in &status.members {
         let id = format!("server/{}", member.node_id);
         keys.extend([
-            key("peer key", id.clone(), &format!("connections of {} to other servers", member.name), signing(false)),
-            key("vault key", id.clone(), "receives the data key", vec!["X25519", "ML-KEM-768", "HKDF-SHA256"]),
+            key(
+                "peer key",
+                id.clone(),
+                &format!("authenticates {} to other servers", member.name),
+                signing(false),
+            ),
+            key(
+                "vault key",
+                id.clone(),
+                "unwraps the data key",
+                vec!["X25519", "ML-KEM-768", "HKDF-SHA256"],
+            ),
             // Argon2id is used only for passphrase-derived keys, and only the server knows whether that applies.
-            secret("key-encryption key", id, "encrypts the server's own keys; Argon2id derives it from a passphrase, if it has one", vec!["AES-256-GCM", "HKDF-SHA256", "Argon2id"]),
+            secret(
+                "key-encryption key",
+                id,
+                "encrypts the server's own keys; derived with Argon2id if a passphrase is used",
+                vec!["AES-256-GCM", "HKDF-SHA256", "Argon2id"],
+            ),
         ]);
     }
     keys.push(key(
         "SVID keys",
         "one for each SVID".to_owned(),
-        "certificates of workloads, agents and operators",
+        "authenticate workloads, agents and operators",
         signing(is_hybrid),
     ));
     let exchange = vec![
@@ -178,7 +194,7 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
         ..key(
             "TLS",
             "1.3".to_owned(),
-            "all connections over the network",
+            "protects all network connections",
             exchange,
         )
     });

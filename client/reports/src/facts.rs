@@ -47,8 +47,8 @@ pub struct ClusterWideFacts {
 impl ClusterFacts {
     pub async fn read(channel: &Channel) -> Result<Self, Failure> {
         let mut client = SignInClient::new(channel.clone());
-        let asked = client.who_am_i(signin::WhoAmIRequest {});
-        let me = send_request("find out who you are", asked).await?;
+        let response = client.who_am_i(signin::WhoAmIRequest {});
+        let me = send_request("identify the caller", response).await?;
         let mut client = ClusterClient::new(channel.clone());
         let cluster_wide = match client.get_status(cluster::GetStatusRequest {}).await {
             Ok(status) => Some(ClusterWideFacts::read(channel, status.into_inner()).await?),
@@ -67,7 +67,7 @@ impl ClusterFacts {
         match &self.cluster_wide {
             Some(_) => "the whole cluster".to_owned(),
             None => format!(
-                "only what {} may see: {}",
+                "only the objects visible to {} ({})",
                 self.caller,
                 self.roles.join(", ")
             ),
@@ -78,28 +78,26 @@ impl ClusterFacts {
 impl ClusterWideFacts {
     async fn read(channel: &Channel, status: cluster::Status) -> Result<Self, Failure> {
         let mut clusters = ClusterClient::new(channel.clone());
-        let asked = clusters.list_authorities(cluster::ListAuthoritiesRequest {});
-        let listed = send_request("list the authorities", asked).await?;
+        let response = clusters.list_authorities(cluster::ListAuthoritiesRequest {});
+        let listed = send_request("list the authorities", response).await?;
         let mut authorities = listed.authorities;
         // Foreign authorities are the responsibility of their own operators.
         authorities.retain(|one| !one.foreign);
         let mut roles =
             GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let asked = roles.get_status(governance::GetStatusRequest {});
-        let governance = send_request("read the status", asked).await?;
+        let response = roles.get_status(governance::GetStatusRequest {});
+        let governance = send_request("read the status", response).await?;
         let grants = list_grants(&mut roles, Consistency::default()).await?;
         let mut approvals = ApprovalsClient::new(channel.clone());
-        let asked = approvals.get_rule(GetRuleRequest {});
-        let approval_rule = send_request("read the rule for approvals", asked)
-            .await?
-            .rule;
+        let response = approvals.get_rule(GetRuleRequest {});
+        let approval_rule = send_request("read the approval rule", response).await?.rule;
         let mut sign_in = SignInClient::new(channel.clone());
-        let asked = sign_in.list_keys(signin::ListKeysRequest {});
-        let api_keys = send_request("list the keys", asked).await?.keys;
+        let response = sign_in.list_keys(signin::ListKeysRequest {});
+        let api_keys = send_request("list the keys", response).await?.keys;
         let mut incidents =
             ComplianceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let asked = incidents.list_incidents(compliance::ListIncidentsRequest { number: 0 });
-        let incidents = send_request("list incidents", asked).await?.incidents;
+        let response = incidents.list_incidents(compliance::ListIncidentsRequest { number: 0 });
+        let incidents = send_request("list incidents", response).await?.incidents;
         Ok(Self {
             status,
             governance,

@@ -24,15 +24,15 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
             h1 { (report.title) }
             p {
                 "Trust domain " b { (report.trust_domain) } ", from " (report.since) " to " (report.until)
-                ". Made at " (report.made_at) " by " (Name.truncate(&report.made_by)) ", about " (report.scope) "."
+                ". Generated at " (report.made_at) " by " (Name.truncate(&report.made_by)) ", covering " (report.scope) "."
             }
             p {
-                "To check this file: " code { "mintmark report verify FILE --vkey KEY" }
-                ". Get the key from the operator of the cluster, not from this page."
+                "To verify this file, run " code { "mintmark report verify FILE --vkey KEY" }
+                ". Obtain the key from the cluster's operator, not from this page."
             }
         }
         @for control in &report.controls { (render_control(control)) }
-        h2 id="records" { "Records of the log" }
+        h2 id="records" { "Sample audit events" }
         table {
             tr { @for column in ["Leaf", "Time", "What", "Whom", "By"] { th { (column) } } }
             @for sample in &report.samples { (render_sample(sample)) }
@@ -72,7 +72,7 @@ fn render_control(control: &ControlAssessment) -> Markup {
                 }
             }
             @if !control.out_of_scope.is_empty() {
-                p { "Not this product's:" }
+                p { "Outside the scope of Mintmark:" }
                 ul { @for text in &control.out_of_scope { li { (text) } } }
             }
         }

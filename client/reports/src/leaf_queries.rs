@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use mintmark_html::text::count;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 
 /// Number of most recent matches shown per query.
@@ -12,83 +13,92 @@ const SAMPLES: usize = 3;
 /// A named predicate over leaves.
 pub struct LeafQuery {
     pub name: &'static str,
-    /// The text that follows the count.
-    pub description: &'static str,
+    /// The counted noun in the singular, and the words that follow it.
+    noun: &'static str,
+    qualifier: &'static str,
     matches: fn(&Leaf) -> bool,
 }
 
+impl LeafQuery {
+    pub fn summarize(&self, matches: u64) -> String {
+        let summary = format!("{} {}", count(matches, self.noun), self.qualifier);
+        summary.trim_end().to_owned()
+    }
+}
+
 macro_rules! leaf_queries {
-    ($($name:literal, $description:literal, |$leaf:ident| $matches:expr;)*) => {
+    ($($name:literal, $noun:literal, $qualifier:literal, |$leaf:ident| $matches:expr;)*) => {
         pub const LEAF_QUERIES: &[LeafQuery] = &[$(LeafQuery {
             name: $name,
-            description: $description,
+            noun: $noun,
+            qualifier: $qualifier,
             matches: |$leaf| $matches,
         }),*];
     };
 }
 
 leaf_queries! {
-    "sign-ins", "sign-ins of operators", |leaf| is_done(leaf, &["operator.sign-in"]);
-    "refused-sign-ins", "records of refused sign-ins", |leaf| {
+    "sign-ins", "operator sign-in", "", |leaf| is_done(leaf, &["operator.sign-in"]);
+    "refused-sign-ins", "audit event", "for denied sign-ins", |leaf| {
         leaf.action == "operator.sign-in" && is_denied(leaf)
     };
-    "refusals", "records of refused requests", |leaf| is_denied(leaf);
-    "private-socket", "acts and reads by the private socket of a server", |leaf| {
+    "refusals", "audit event", "for denied requests", |leaf| is_denied(leaf);
+    "private-socket", "operation", "through a server's admin socket", |leaf| {
         leaf.actor == "local" || leaf.action == "private-socket.read"
     };
-    "grants-changed", "grants created or changed", |leaf| {
+    "grants-changed", "grant", "created or changed", |leaf| {
         is_done(leaf, &["governance.enable", "grant.create", "grant.update"])
     };
-    "grants-confirmed", "grants confirmed in a review", |leaf| is_done(leaf, &["grant.confirm"]);
-    "access-withdrawn", "times that access was withdrawn", |leaf| {
+    "grants-confirmed", "grant", "confirmed in a review", |leaf| is_done(leaf, &["grant.confirm"]);
+    "access-withdrawn", "access revocation", "", |leaf| {
         let actions = [
             "agent.ban", "agent.evict", "grant.end", "key.revoke", "operator.suspend", "operator.withhold",
         ];
         is_done(leaf, &actions)
     };
-    "approvals-given", "approvals that somebody gave to critical actions of others", |leaf| {
+    "approvals-given", "approval", "of critical actions", |leaf| {
         is_done(leaf, &["request.approve"])
     };
-    "emergencies", "critical actions in an emergency, without approval", |leaf| {
+    "emergencies", "emergency action", "performed without approval", |leaf| {
         is_done(leaf, &["request.emergency"])
     };
-    "svids-issued", "certificates and tokens issued", |leaf| {
+    "svids-issued", "SVID", "issued", |leaf| {
         leaf.issuance.is_some() && !is_denied(leaf)
     };
-    "svids-minted", "SVIDs minted by an administrator without an entry", |leaf| {
+    "svids-minted", "SVID", "minted by an administrator without an entry", |leaf| {
         let issuance = leaf.issuance.as_ref();
         issuance.is_some_and(|one| one.basis == "admin-mint") && !is_denied(leaf)
     };
-    "entries-changed", "registration entries created, changed or deleted", |leaf| {
+    "entries-changed", "registration entry", "created, changed or deleted", |leaf| {
         is_done(leaf, &["entry.create", "entry.update", "entry.delete"])
     };
-    "nodes-attested", "machines that proved which they are", |leaf| is_done(leaf, &["agent.attest"]);
-    "authorities-rotated", "authorities that began to sign", |leaf| {
+    "nodes-attested", "node", "attested", |leaf| is_done(leaf, &["agent.attest"]);
+    "authorities-rotated", "authority", "activated", |leaf| {
         is_done(leaf, &["authority.activate"])
     };
-    "authorities-withdrawn", "authorities tainted or revoked", |leaf| {
+    "authorities-withdrawn", "authority", "tainted or revoked", |leaf| {
         is_done(leaf, &["authority.taint", "authority.revoke"])
     };
-    "api-keys-changed", "API keys created, rotated or revoked", |leaf| {
+    "api-keys-changed", "API key", "created, rotated or revoked", |leaf| {
         is_done(leaf, &["key.create", "key.rotate", "key.revoke"])
     };
-    "settings-changed", "changes of the cluster's settings or witnesses", |leaf| {
+    "settings-changed", "change", "to cluster settings or witnesses", |leaf| {
         is_done(leaf, &["settings.change", "witnesses.change"])
     };
-    "servers-changed", "servers admitted or removed", |leaf| {
+    "servers-changed", "server", "admitted or removed", |leaf| {
         is_done(leaf, &["server.admit", "server.remove", "server.compromise"])
     };
-    "backups", "backups", |leaf| is_done(leaf, &["backup.create"]);
-    "findings", "findings of detection rules", |leaf| is_done(leaf, &["detection.find"]);
-    "incidents-opened", "incidents opened", |leaf| is_done(leaf, &["incident.open"]);
-    "incidents-handled", "notes, notices and ends of incidents", |leaf| {
+    "backups", "backup", "created", |leaf| is_done(leaf, &["backup.create"]);
+    "findings", "finding", "from detection rules", |leaf| is_done(leaf, &["detection.find"]);
+    "incidents-opened", "incident", "opened", |leaf| is_done(leaf, &["incident.open"]);
+    "incidents-handled", "incident update", "(notes, notifications and closures)", |leaf| {
         is_done(leaf, &["incident.note", "incident.notify", "incident.close"])
     };
-    "names-erased", "names of operators erased", |leaf| is_done(leaf, &["operator.erase-name"]);
-    "leaves-erased", "records whose text was erased after its time", |leaf| {
+    "names-erased", "operator name", "erased", |leaf| is_done(leaf, &["operator.erase-name"]);
+    "leaves-erased", "audit event", "erased after the retention period", |leaf| {
         !leaf.erased_sha256.is_empty()
     };
-    "reports", "reports and evidence recorded", |leaf| is_done(leaf, &["report.create"]);
+    "reports", "report", "recorded, including incident evidence", |leaf| is_done(leaf, &["report.create"]);
 }
 
 fn is_denied(leaf: &Leaf) -> bool {
@@ -137,11 +147,10 @@ impl LeafCounts {
         }
     }
 
-    /// Returns the description and matches of the named query.
-    pub fn get(&self, name: &str) -> Option<(&'static str, &LeafQueryMatches)> {
+    /// Returns the named query and its matches.
+    pub fn get(&self, name: &str) -> Option<(&'static LeafQuery, &LeafQueryMatches)> {
         let mut all = LEAF_QUERIES.iter().zip(&self.by_query);
-        let (query, found) = all.find(|(query, _)| query.name == name)?;
-        Some((query.description, found))
+        all.find(|(query, _)| query.name == name)
     }
 
     /// Iterates over the sample leaves of all queries.

@@ -46,7 +46,7 @@ impl LogProver {
         );
         let info = info.await?;
         let verifier = NoteVerifier::parse(&info.vkey).map_err(|error| {
-            let what = "the key of the log cannot be read";
+            let what = "the audit log's public key is malformed";
             Failure::new("MM-3503", Exit::Usage, what).with_cause(&error)
         })?;
         let (note, signed) = last_checkpoint(&mut audit, &verifier).await?;
@@ -95,11 +95,11 @@ impl LogProver {
         kind: &str,
         content: &str,
     ) -> Result<OfflineProof, Failure> {
-        let asked = RecordReportRequest {
+        let request = RecordReportRequest {
             kind: kind.to_owned(),
             sha256: Sha256::digest(content).to_vec(),
         };
-        let recorded = self.compliance.record_report(asked);
+        let recorded = self.compliance.record_report(request);
         let recorded = send_request("record the report in the log", recorded).await?;
         self.wait_until_signed(recorded.leaf_index).await?;
         self.prove_leaf(recorded.leaf_index, recorded.leaf).await
@@ -113,17 +113,17 @@ impl LogProver {
             tokio::time::sleep(RETRY_DELAY).await;
             (self.note, self.signed) = last_checkpoint(&mut self.audit, &self.verifier).await?;
         }
-        let what = format!("the log has not been signed since leaf {index}");
+        let what = format!("no signed checkpoint includes audit event {index} yet");
         Err(Failure::new("MM-3012", Exit::Unavailable, what)
             .with_next_step("run `mintmark doctor` on a server, then repeat the command"))
     }
 
     async fn prove_leaf(&mut self, index: u64, leaf: Vec<u8>) -> Result<OfflineProof, Failure> {
-        let asked = audit::GetInclusionProofRequest {
+        let request = audit::GetInclusionProofRequest {
             leaf_index: index,
             tree_size: self.signed.size,
         };
-        let proof = send_request("prove a leaf", self.audit.get_inclusion_proof(asked)).await?;
+        let proof = send_request("prove a leaf", self.audit.get_inclusion_proof(request)).await?;
         let hashes = proof
             .hashes
             .iter()
@@ -136,7 +136,7 @@ impl LogProver {
         };
         let verified = proof.verify(&leaf_hash(&proof.extra), &self.verifier);
         verified.map_err(|error| {
-            let what = format!("the server cannot prove that leaf {index} is in the log");
+            let what = format!("the inclusion proof of audit event {index} is invalid");
             Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(&error)
         })?;
         Ok(proof)
@@ -147,11 +147,11 @@ async fn last_checkpoint(
     audit: &mut AuditClient<Channel>,
     verifier: &NoteVerifier,
 ) -> Result<(String, Checkpoint), Failure> {
-    let asked = audit.get_checkpoint(audit::GetCheckpointRequest {});
-    let note = send_request("get the checkpoint", asked).await?.note;
+    let request = audit.get_checkpoint(audit::GetCheckpointRequest {});
+    let note = send_request("get the checkpoint", request).await?.note;
     let note = own_signature_only(&note, verifier);
     let signed = Checkpoint::open(&note, verifier).map_err(|error| {
-        let what = "the checkpoint of the log does not verify";
+        let what = "the audit log's checkpoint does not verify";
         Failure::new("MM-3501", Exit::Unhealthy, what).with_cause(&error)
     })?;
     Ok((note, signed))

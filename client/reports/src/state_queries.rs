@@ -4,6 +4,7 @@
 
 use mintmark_governance::grant::Grant;
 use mintmark_governance::role::OperatorRole;
+use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Incident, WitnessMode};
 use mintmark_state::describe_rule;
@@ -79,12 +80,12 @@ fn answer(summary: impl Into<String>, gap: Option<&str>) -> StateFinding {
 fn roles(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let status = &cluster.governance;
     if status.governed_since_ms == 0 {
-        let gap = "nobody has a role: begin with `mintmark governance enable`";
+        let gap = "no operator has a role: run `mintmark governance enable`";
         return answer("Roles are not in use.", Some(gap));
     }
     let (grants, operators) = (status.grants, status.operators);
     answer(
-        format!("{grants} grants give roles now, and {operators} operators are signed in."),
+        format!("Active grants: {grants}. Signed-in operators: {operators}."),
         None,
     )
 }
@@ -97,9 +98,9 @@ fn admins(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
         .filter(|one| one.until.is_none() && one.review_by.is_none());
     let (count, endless) = (admins.len(), endless.count());
     let marked = cluster.governance.admin_entries.len();
-    let gap = format!("grants of role admin without an end or a date for a review: {endless}");
+    let gap = format!("admin grants without an expiry or review date: {endless}");
     answer(
-        format!("{count} grants give the role admin, and {marked} identities are marked admin."),
+        format!("Grants of the admin role: {count}. Identities marked admin: {marked}."),
         (endless > 0).then_some(gap.as_str()),
     )
 }
@@ -115,10 +116,10 @@ fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let undated = live.iter().filter(is_endless).count();
     let lapsed = cluster.governance.lapsed_grants;
     let gap = format!(
-        "grants without an end or a date for a review: {undated}. `mintmark access review` lists them"
+        "grants without an expiry or review date: {undated}. `mintmark access review` lists them"
     );
     answer(
-        format!("{dated} grants lapse unless somebody confirms them; {lapsed} have lapsed."),
+        format!("Grants subject to review: {dated}. Lapsed grants: {lapsed}."),
         (undated > 0).then_some(gap.as_str()),
     )
 }
@@ -126,12 +127,15 @@ fn reviews(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
 fn approvals(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     match &cluster.approval_rule {
         Some(rule) => answer(
-            format!("Now, critical actions need {}.", describe_rule(rule)),
+            format!(
+                "Critical actions currently require {}.",
+                describe_rule(rule)
+            ),
             None,
         ),
         None => {
-            let gap = "one admin can do everything alone: docs/guides/approvals.md says how to change that";
-            answer("Critical actions need no approval now.", Some(gap))
+            let gap = "a single admin can perform any action: see docs/guides/approvals.md to require approvals";
+            answer("Critical actions currently require no approval.", Some(gap))
         }
     }
 }
@@ -142,10 +146,10 @@ fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
         .iter()
         .filter(|key| key.last_used_at_ms == 0)
         .count();
-    let gap = format!("{unused} API keys were not used lately: `mintmark key list` shows them");
+    let gap = format!("API keys not used recently: {unused}. `mintmark key list` shows them");
     answer(
         format!(
-            "There are {} API keys, and each ends within 90 days.",
+            "API keys: {}. Every key expires within 90 days.",
             cluster.api_keys.len()
         ),
         (unused > 0).then_some(gap.as_str()),
@@ -155,19 +159,20 @@ fn api_keys(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
 fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let signs = |state| state == AuthorityState::Active;
     let active = cluster.authorities.iter().filter(|one| signs(one.state()));
-    let (count, end) = active.fold((0_u32, i64::MAX), |(count, end), one| {
+    let (total, end) = active.fold((0_u32, i64::MAX), |(count, end), one| {
         (count.saturating_add(1), end.min(one.not_after_ms))
     });
-    if count == 0 {
+    if total == 0 {
         return answer(
-            "No authority signs.",
-            Some("nothing can be issued: run `mintmark doctor`"),
+            "No authority is active.",
+            Some("no SVIDs can be issued: run `mintmark doctor`"),
         );
     }
     let days = Timestamp::from_unix_millis(end).since(now).as_secs() / 86_400;
     answer(
         format!(
-            "{count} authorities sign, and are replaced automatically; the first ends in {days} days."
+            "Active authorities: {total}. They rotate automatically, and the first expires in {}.",
+            count(days, "day")
         ),
         None,
     )
@@ -176,12 +181,12 @@ fn signing_keys(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
 fn retention(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let settings = cluster.status.settings.clone().unwrap_or_default();
     let kept = |seconds: u64| match seconds {
-        0 => "for ever".to_owned(),
-        seconds => format!("for {} days", seconds / 86_400),
+        0 => "indefinitely".to_owned(),
+        seconds => format!("for {}", count(seconds / 86_400, "day")),
     };
     answer(
         format!(
-            "The text of records about issuance is kept {}, of refusals {}, of changes {}; the hashes stay.",
+            "Issuance events are retained {}, denials {} and changes {}. Their hashes are never erased.",
             kept(settings.keep_issuances_seconds),
             kept(settings.keep_denials_seconds),
             kept(settings.keep_changes_seconds),
@@ -194,13 +199,15 @@ fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
     let witnesses = cluster.status.witnesses.clone().unwrap_or_default();
     let mode = witnesses.settings.unwrap_or_default().mode();
     if mode == WitnessMode::Off {
-        let gap = "nobody outside confirms the log: docs/guides/audit.md says how to add witnesses";
-        return answer("The log is signed by the cluster alone.", Some(gap));
+        let gap =
+            "no external witness cosigns the audit log: see docs/guides/audit.md to add witnesses";
+        return answer("Only the cluster signs the audit log.", Some(gap));
     }
-    let late = "too few witnesses have confirmed the log lately: run `mintmark cluster witnesses`";
+    let late =
+        "too few witnesses have cosigned the audit log recently: run `mintmark cluster witnesses`";
     answer(
         format!(
-            "{} witnesses outside the cluster are asked to confirm the log.",
+            "External witnesses configured to cosign the audit log: {}.",
             witnesses.witnesses.len()
         ),
         witnesses.is_late.then_some(late),
@@ -210,13 +217,13 @@ fn witnesses(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
 fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let made_at = cluster.status.backed_up_at_ms;
     if made_at == 0 {
-        let gap = "there is no backup: make one with `mintmark backup create`";
-        return answer("No backup was made.", Some(gap));
+        let gap = "there is no backup: create one with `mintmark backup create`";
+        return answer("No backup has been created.", Some(gap));
     }
     let made_at = Timestamp::from_unix_millis(made_at);
     let is_old = now.unix_secs().saturating_sub(made_at.unix_secs()) > BACKUP_MAX_AGE_SECONDS;
     answer(
-        format!("The last backup was made at {made_at}."),
+        format!("The last backup was created at {made_at}."),
         is_old.then_some("the last backup is older than eight days"),
     )
 }
@@ -231,10 +238,9 @@ fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     let missed = duties
         .filter(|duty| duty.due_at_ms < now.unix_millis())
         .count();
-    let gap =
-        format!("{missed} deadlines of open incidents have passed: run `mintmark incident list`");
+    let gap = format!("missed deadlines of open incidents: {missed}. Run `mintmark incident list`");
     answer(
-        format!("{} incidents are open.", open.len()),
+        format!("Open incidents: {}.", open.len()),
         (missed > 0).then_some(gap.as_str()),
     )
 }

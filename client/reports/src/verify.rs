@@ -34,18 +34,16 @@ pub fn is_report(content: &[u8]) -> bool {
 pub fn verify_report(text: &str, verifier: &NoteVerifier) -> Result<VerifiedReport, String> {
     let text = &normalize_line_endings(text);
     let TextWithProof { content, proof } =
-        extract_proof(text).ok_or("its proof is missing, or was changed")?;
+        extract_proof(text).ok_or("its proof is missing or was modified")?;
     let checked = proof.verify(&leaf_hash(&proof.extra), verifier);
     checked.map_err(|error| mintmark_runtime::error_text::describe_with_causes(&error))?;
     let leaf = read_leaf_at(proof.index, &proof.extra).map_err(|error| error.to_string())?;
-    let report = read_content(content).ok_or("its data cannot be read")?;
+    let report = read_content(content).ok_or("its data is malformed")?;
     if leaf.action != "report.create"
         || leaf.decision != "accepted"
         || leaf.subject != leaf_subject(&report.framework, content)
     {
-        return Err(
-            "the log has another text of this report, so something in it was changed".into(),
-        );
+        return Err("its content does not match the hash recorded in the audit log".into());
     }
     for sample in &report.samples {
         check_sample(sample, &report.checkpoint, verifier)?;
@@ -70,7 +68,7 @@ fn check_sample(
     checkpoint: &str,
     verifier: &NoteVerifier,
 ) -> Result<(), String> {
-    let wrong = || format!("leaf {} is not the one in the log", sample.index);
+    let wrong = || format!("sample event {} does not match the audit log", sample.index);
     let hash = |text: &String| {
         BASE64
             .decode(text)

@@ -1,5 +1,5 @@
 "use strict";
-// Has the authenticator sign what the page shows, and sends that back. Nothing is kept here, and nobody is signed in.
+// Asks the authenticator to sign the displayed request, and submits the assertion. The page has no session or storage.
 const main = document.querySelector("main");
 const button = document.querySelector("button");
 const answer = document.getElementById("answer");
@@ -35,12 +35,12 @@ const approve = async () => {
   button.hidden = sent.ok;
 };
 
-// The command that opened the page waits on a port of this machine.
+// The command that opened the page listens for the result on a loopback port.
 const register = async () => {
   const waiting = new URLSearchParams(location.hash.slice(1));
   const back = waiting.get("back") ?? "";
   if (!/^http:\/\/127\.0\.0\.1:[0-9]+\/callback$/.test(back)) {
-    throw new Error("begin with `mintmark authenticator add`");
+    throw new Error("run `mintmark authenticator add` to open this page");
   }
   const created = await navigator.credentials.create({
     publicKey: {

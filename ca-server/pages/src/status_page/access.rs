@@ -75,11 +75,11 @@ impl PageAccess {
         caller: &ConnectionPeer,
         headers: &HeaderMap,
     ) -> Result<(), PageAccessDenied> {
-        let is_here = match caller {
+        let is_local = match caller {
             ConnectionPeer::Tcp(address) => address.ip().to_canonical().is_loopback(),
             ConnectionPeer::Unix(_) => true,
         };
-        if !is_here && self.audience != StatusPageAudience::Everyone {
+        if !is_local && self.audience != StatusPageAudience::Everyone {
             return Err(PageAccessDenied::RemoteCaller);
         }
         let mut hosts = headers.get_all(header::HOST).iter();
@@ -113,12 +113,12 @@ impl fmt::Display for PageAccessDenied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::RemoteCaller => {
-                "The status page is shown only on the server itself. Forward the port with `ssh -L`, or set \
+                "The status page is available only from the server's own host. Forward the port with `ssh -L`, or set \
                  listen.status_page = \"everyone\" in the server's configuration.\n"
             }
             Self::UnknownHostName => {
-                "This is not a name of the server. Open the status page by its IP address, or by a name that the \
-                 server's configuration has in listen.http, listen.advertise_api or listen.advertise_peer.\n"
+                "Unknown host name. Open the status page by the server's IP address, or by a host name that is \
+                 configured in listen.http, listen.advertise_api or listen.advertise_peer.\n"
             }
         })
     }
@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(
+    fn check(
         audience: StatusPageAudience,
         caller: &str,
         hosts: &[&str],
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_this_machine_sees_the_page_unless_everyone_may() {
+    fn remote_callers_are_denied_unless_the_audience_is_everyone() {
         for here in [
             "127.0.0.1:5",
             "127.8.0.1:5",
@@ -166,22 +166,22 @@ mod tests {
             "[::ffff:127.0.0.1]:5",
         ] {
             assert_eq!(
-                asked(StatusPageAudience::Loopback, here, &["127.0.0.1:80"]),
+                check(StatusPageAudience::Loopback, here, &["127.0.0.1:80"]),
                 Ok(())
             );
         }
         for there in ["192.0.2.1:5", "[2001:db8::1]:5", "[::ffff:192.0.2.1]:5"] {
-            let refused = asked(StatusPageAudience::Loopback, there, &["127.0.0.1"]);
+            let refused = check(StatusPageAudience::Loopback, there, &["127.0.0.1"]);
             assert_eq!(refused, Err(PageAccessDenied::RemoteCaller), "{there}");
             assert_eq!(
-                asked(StatusPageAudience::Everyone, there, &["192.0.2.9"]),
+                check(StatusPageAudience::Everyone, there, &["192.0.2.9"]),
                 Ok(())
             );
         }
     }
 
     #[test]
-    fn a_name_that_somebody_else_may_own_shows_nothing() {
+    fn unknown_host_names_are_rejected() {
         let ours = [
             "127.0.0.1",
             "[::1]:8080",
@@ -191,7 +191,7 @@ mod tests {
         ];
         for host in ours {
             assert_eq!(
-                asked(StatusPageAudience::Everyone, "[::1]:5", &[host]),
+                check(StatusPageAudience::Everyone, "[::1]:5", &[host]),
                 Ok(()),
                 "{host}"
             );
@@ -206,7 +206,7 @@ mod tests {
         ];
         for host in others {
             for audience in [StatusPageAudience::Loopback, StatusPageAudience::Everyone] {
-                let refused = asked(audience, "127.0.0.1:5", &[host]);
+                let refused = check(audience, "127.0.0.1:5", &[host]);
                 assert_eq!(refused, Err(PageAccessDenied::UnknownHostName), "{host}");
             }
         }
@@ -215,7 +215,7 @@ mod tests {
             &["localhost", "evil.example"],
             &["localhost", "localhost"],
         ] {
-            let refused = asked(StatusPageAudience::Loopback, "127.0.0.1:5", hosts);
+            let refused = check(StatusPageAudience::Loopback, "127.0.0.1:5", hosts);
             assert_eq!(refused, Err(PageAccessDenied::UnknownHostName), "{hosts:?}");
         }
     }

@@ -20,14 +20,14 @@ type Alert = (String, &'static str);
 pub fn render_body(data: &PageData) -> Markup {
     let alerts = alerts(data);
     html! {
-        p id="lost" role="alert" hidden { "This server no longer answers. What you see is old." }
+        p id="lost" role="alert" hidden { "This server is unreachable. The data below is stale." }
         main {
             header {
                 h1 { (data.status.trust_domain) }
-                p { "Seen from " (name_of(data, data.status.node_id)) " at " time { (data.now.floor_to_second()) } }
+                p { "Reported by " (name_of(data, data.status.node_id)) " at " time { (data.now.floor_to_second()) } }
             }
             @if alerts.is_empty() {
-                p class="all-well good" { "All servers answer, and this one is ready." }
+                p class="all-well good" { "All servers are reachable, and this server is ready." }
             } @else {
                 ul.alerts { @for (problem, command) in &alerts { li { (problem) " " code { (command) } } } }
             }
@@ -42,29 +42,30 @@ fn alerts(data: &PageData) -> Vec<Alert> {
     let mut alerts: Vec<Alert> = Vec::new();
     let silent = status.members.iter().filter(|member| member.silent);
     alerts.extend(silent.map(|member| {
-        let what = format!(
-            "{} does not answer. If it is stopped, start it on its machine:",
+        let problem = format!(
+            "{} is unreachable. If it is stopped, start it on its host:",
             LengthLimit::Name.truncate(&member.name)
         );
-        (what, "mintmark server run")
+        (problem, "mintmark server run")
     }));
     if data.unmet_readiness_checks.contains(&"quorum") {
-        let what = "Most servers are stopped, unreachable or too slow, so nothing is issued or changed. See which:";
-        alerts.push((what.to_owned(), "mintmark cluster status"));
+        let problem = "The cluster has no quorum, so it cannot issue SVIDs or accept changes. Find the servers that are stopped, unreachable or slow:";
+        alerts.push((problem.to_owned(), "mintmark cluster status"));
     } else if !data.unmet_readiness_checks.is_empty() {
-        let what = format!(
+        let problem = format!(
             "This server is not ready: {}.",
             data.unmet_readiness_checks.join(", ")
         );
-        alerts.push((what, "mintmark cluster status"));
+        alerts.push((problem, "mintmark cluster status"));
     }
     if status.sealed {
-        let what = "This server is sealed and does not issue: give it its key-encryption key.";
-        alerts.push((what.to_owned(), "mintmark cluster status"));
+        let problem =
+            "This server is sealed and cannot issue SVIDs. Provide its key-encryption key.";
+        alerts.push((problem.to_owned(), "mintmark cluster status"));
     }
     if status.differing_members > 0 {
-        let what = "Servers have different states after the same log entry.";
-        alerts.push((what.to_owned(), "mintmark cluster status"));
+        let problem = "The servers' states have diverged at the same log entry.";
+        alerts.push((problem.to_owned(), "mintmark cluster status"));
     }
     alerts
 }
@@ -73,7 +74,7 @@ fn name_of(data: &PageData, node_id: u64) -> String {
     let mut members = data.status.members.iter();
     let member = members.find(|member| member.node_id == node_id);
     member.map_or_else(
-        || "nobody".to_owned(),
+        || "none".to_owned(),
         |member| LengthLimit::Name.truncate(&member.name),
     )
 }
@@ -109,34 +110,34 @@ fn tables(data: &PageData) -> [Table; 5] {
             heading: "Authorities",
             columns: vec!["Authority", "State", "Age", "Next rotation"],
             rows: authorities.map(|it| authority_row(it, now)).collect(),
-            empty_message: "No authority signs yet.",
+            empty_message: "No authority is active yet.",
         },
         Table {
-            heading: "Entries that end first",
+            heading: "Entries that expire next",
             columns: vec!["SPIFFE ID", "Ends", "Hint", "DNS names"],
             rows: entries.map(|it| entry_row(it, domain)).collect(),
-            empty_message: "No entry has an end.",
+            empty_message: "No entry has an expiry.",
         },
         Table {
-            heading: "Agents whose SVIDs end first",
+            heading: "Agents whose SVIDs expire next",
             columns: vec!["Agent", "SVID ends", "State", "Version"],
             rows: agents.map(|it| agent_row(it, domain, now)).collect(),
             empty_message: "No agent has attested yet.",
         },
         Table {
-            heading: "Last audit leaves",
+            heading: "Recent audit events",
             columns: vec!["Subject", "Action", "When", "By"],
             rows: events.map(|it| event_row(it, domain)).collect(),
-            empty_message: "The log cannot be read at the moment.",
+            empty_message: "The audit log is currently unavailable.",
         },
     ]
 }
 
 fn server_row(member: &Member, leader: u64) -> Vec<Cell> {
     let state = match (member.silent, member.leaving) {
-        (true, _) => Cell::bad("gone"),
+        (true, _) => Cell::bad("unreachable"),
         (false, true) => "leaving".into(),
-        (false, false) => Cell::good("answers"),
+        (false, false) => Cell::good("reachable"),
     };
     let role = match (member.node_id == leader, member.voter) {
         (true, _) => "leader",
@@ -153,18 +154,18 @@ fn authority_row(authority: &Authority, now: Timestamp) -> Vec<Cell> {
     let state = match authority.state() {
         _ if authority.tainted => Cell::bad("tainted"),
         AuthorityState::Active if validity.not_after <= now => Cell::bad("expired"),
-        AuthorityState::Active => Cell::good("signs"),
-        AuthorityState::Old => "signed until the last rotation".into(),
-        _ => "signs next".into(),
+        AuthorityState::Active => Cell::good("active"),
+        AuthorityState::Old => "old".into(),
+        _ => "prepared".into(),
     };
     let preparation = successor_preparation_time(validity);
     let activation = activation_allowed_at(validity);
     let next = match authority.state() {
         AuthorityState::Active if now < preparation => {
-            format!("prepared {}", format_relative_time(preparation, now))
+            format!("preparation {}", format_relative_time(preparation, now))
         }
         AuthorityState::Active if now < activation => format_relative_time(activation, now),
-        AuthorityState::Active => "is due".to_owned(),
+        AuthorityState::Active => "due".to_owned(),
         _ => String::new(),
     };
     let kind = authority_kind_name(authority.kind());
@@ -186,9 +187,9 @@ fn agent_row(agent: &AgentRow, domain: &str, now: Timestamp) -> Vec<Cell> {
     let state = if agent.banned {
         Cell::bad("banned")
     } else if agent.svid_expires_at <= now {
-        Cell::bad("no longer renews")
+        Cell::bad("SVID expired")
     } else {
-        Cell::good("has an SVID")
+        Cell::good("SVID valid")
     };
     let (id, version) = (path(&agent.id, domain), agent.version.as_str());
     vec![
@@ -225,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ids_of_this_trust_domain_lose_its_name() {
+    fn only_our_own_trust_domain_is_stripped() {
         let cases = [
             ("spiffe://example.org/web", "/web"),
             ("spiffe://example.org", "spiffe://example.org"),

@@ -1,5 +1,5 @@
 "use strict";
-// Shows what is new without a reload: the same page is fetched again, and its content takes the old one's place.
+// Refreshes the content without a reload, which keeps the scroll position.
 (async () => {
   const lost = document.getElementById("lost");
   for (;;) {

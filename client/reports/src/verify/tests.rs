@@ -1,4 +1,4 @@
-//! A report that was made and sealed by a log of the test's own, and every way to change it.
+//! Verifies reports that a test log sealed, and modified copies of them.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use mintmark_tlog::note::NoteSigner;
@@ -126,7 +126,7 @@ fn a_report_verifies_with_nothing_but_the_key_and_one_changed_character_fails() 
 }
 
 #[test]
-fn a_report_survives_how_programs_save_texts_and_names_cannot_become_markup() {
+fn a_report_survives_changed_line_endings_and_names_cannot_become_markup() {
     let text = sealed(true, "</script><script>alert(1)</script>");
     assert!(!text.contains("<script>alert"), "{text}");
     assert!(verified(&text).is_ok());

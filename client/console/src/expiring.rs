@@ -1,6 +1,6 @@
-//! The home page, with links to all pages and the next expirations.
+//! Lists the next expirations, on the home page and on a page of their own.
 
-use mintmark_cli_common::expiring::{ExpiringItem, ExpiringItems, list_expiring};
+use mintmark_cli_common::expiring::{ExpiringItem, list_expiring};
 use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use tonic::transport::Channel;
@@ -9,24 +9,10 @@ use super::operator::OperatorConnection;
 use super::page_content::PageContent;
 
 /// Number of expirations shown on the home page and on their own page.
-const HOME_EXPIRING_LIMIT: u32 = 5;
-const EXPIRING_PAGE_LIMIT: u32 = 200;
+pub const HOME_EXPIRING_LIMIT: u32 = 5;
+pub const EXPIRING_PAGE_LIMIT: u32 = 200;
 
-pub async fn home_page(
-    connection: &OperatorConnection,
-    channel: &Channel,
-) -> Result<PageContent, Failure> {
-    expiring(connection, channel, HOME_EXPIRING_LIMIT).await
-}
-
-pub async fn expiring_page(
-    connection: &OperatorConnection,
-    channel: &Channel,
-) -> Result<PageContent, Failure> {
-    expiring(connection, channel, EXPIRING_PAGE_LIMIT).await
-}
-
-async fn expiring(
+pub async fn show_expiring(
     connection: &OperatorConnection,
     channel: &Channel,
     limit: u32,
@@ -42,22 +28,17 @@ async fn expiring(
             Cell::from(one.then),
         ]
     };
+    let hidden =
+        "Authorities, grants and API keys are not listed, because your role cannot read them.";
     Ok(PageContent {
-        summary: summary(&found),
+        summary: if found.is_partial { hidden } else { "" }.to_owned(),
         tables: vec![Table {
             heading: "",
             columns: vec!["Name", "Expires", "Kind", "Then"],
             rows: found.items.iter().map(row).collect(),
-            empty_message: "Nothing that you would have to renew has an end.",
+            empty_message: "Nothing that needs manual renewal has an expiry.",
         }],
         links: Vec::new(),
         command: connection.command(&["expiring", "--limit", &limit]),
     })
-}
-
-fn summary(found: &ExpiringItems) -> String {
-    match found.is_partial {
-        true => "Your role does not show you authorities, grants and API keys.".to_owned(),
-        false => String::new(),
-    }
 }
