@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use mintmark_identity::clock::{Clock, SystemClock, Timestamp};
-use nix::time::ClockId;
 use tokio::time::Instant;
+
+use crate::platform::{AWAKE_CLOCK, BOOT_CLOCK};
 
 /// An instant for measuring ages across suspend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,12 +46,7 @@ impl Clock for OsClock {
     }
 
     fn time_suspended(&self) -> Duration {
-        // Linux counts both from boot, but only the second one during suspend.
-        let (awake, all) = (
-            ClockId::CLOCK_MONOTONIC.now(),
-            ClockId::CLOCK_BOOTTIME.now(),
-        );
-        match (awake, all) {
+        match (AWAKE_CLOCK.now(), BOOT_CLOCK.now()) {
             (Ok(awake), Ok(all)) => Duration::from(all).saturating_sub(awake.into()),
             _ => Duration::ZERO,
         }
@@ -82,7 +78,7 @@ mod tests {
     fn the_machine_has_slept_no_longer_than_it_runs() {
         let (slept, again) = (OsClock.time_suspended(), OsClock.time_suspended());
         assert!(slept.abs_diff(again) < MINUTE, "{slept:?}, {again:?}");
-        let runs = Duration::from(ClockId::CLOCK_BOOTTIME.now().unwrap());
+        let runs = Duration::from(BOOT_CLOCK.now().unwrap());
         assert!(slept <= runs);
     }
 }

@@ -3,46 +3,29 @@
 //! Keeps memory out of core dumps and inaccessible to other processes of the same user, and raises the open-file limit.
 //! A failure here never stops a daemon. Encrypting or disabling swap is left to the operator.
 
-use nix::sys::{
-    prctl::set_dumpable,
-    resource::{Resource, getrlimit, setrlimit},
-};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+use crate::platform;
 
 /// Disables core dumps and ptrace by the same user, because memory holds private keys. Call it once, as soon as logging
 /// is available to report a failure.
 pub fn disable_dumps_and_ptrace() {
-    let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| set_dumpable(false));
+    let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| platform::deny_debuggers());
     if let Err(error) = done {
         tracing::warn!(%error, "the memory of this process can be dumped");
     }
 }
 
 /// Limits this process to `memory_bytes` on top of what it has already mapped, and to `cpu_seconds` of CPU time. A
-/// child process calls this before it runs untrusted work.
+/// child process calls this before it runs untrusted work. On macOS, only CPU time is limited.
 ///
 /// # Errors
 /// Fails if a limit cannot be set.
 pub fn limit_memory_and_cpu(memory_bytes: u64, cpu_seconds: u64) -> std::io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
-    // The limit counts all mappings, used or not, including the allocator's reserve and a stack per processor.
-    let data_max = mapped_data_bytes()
-        .unwrap_or(0)
-        .saturating_add(memory_bytes);
-    setrlimit(Resource::RLIMIT_DATA, data_max, data_max)?;
+    platform::limit_memory(memory_bytes)?;
     setrlimit(Resource::RLIMIT_CPU, cpu_seconds, cpu_seconds)?;
     Ok(())
-}
-
-/// Returns the value that the kernel checks against `RLIMIT_DATA`.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the limit applies to the real process, not to a simulated host"
-)]
-fn mapped_data_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let (_, after) = status.split_once("VmData:")?;
-    let kibibytes: u64 = after.split_whitespace().next()?.parse().ok()?;
-    kibibytes.checked_mul(1024)
 }
 
 /// File descriptors reserved for files, connections to other daemons, and probes.
@@ -53,8 +36,10 @@ const DESCRIPTORS_PER_CONNECTION: u64 = 2;
 
 /// Raises the open-file limit to the hard limit. Service managers default to 1,024 for the sake of legacy programs.
 pub fn raise_open_files_limit() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
+        let soft = hard.min(platform::OPEN_FILES_MAX).max(soft);
+        setrlimit(Resource::RLIMIT_NOFILE, soft, hard)
+    });
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }

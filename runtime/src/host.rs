@@ -3,7 +3,6 @@
 //! `main` or a simulator passes it to the components, and nothing else in the workspace accesses the machine. Monotonic
 //! time comes from `tokio::time`, which can be paused, and tasks from [`crate::task::Tasks`].
 
-use std::path::Path;
 use std::sync::Arc;
 
 use mintmark_identity::clock::Clock;
@@ -12,6 +11,7 @@ use mintmark_identity::entropy::{Entropy, SystemEntropy};
 use crate::boot_instant::OsClock;
 use crate::disk::{Disk, OsDisk};
 use crate::network::{Network, OsNetwork};
+use crate::platform;
 use crate::task::Executor;
 
 /// A daemon's access to its machine. Clones share state.
@@ -48,8 +48,8 @@ impl Host {
     /// Returns the host name, unless it is empty or `localhost`. The machine's administrator can change it freely.
     #[must_use]
     pub fn machine_name(&self) -> Option<String> {
-        let name = self.disk.read(Path::new("/proc/sys/kernel/hostname"));
-        let name = String::from_utf8(name.ok()?).ok()?.trim().to_owned();
+        let name = platform::host_name(|path| self.disk.read(path))?;
+        let name = name.trim().to_owned();
         (!name.is_empty() && name != "localhost").then_some(name)
     }
 }

@@ -23,6 +23,7 @@ pub mod job_failures;
 pub mod kubernetes;
 pub mod metrics;
 pub mod network;
+pub mod platform;
 pub mod rate;
 pub mod readiness;
 pub mod request_id;

@@ -5,8 +5,7 @@
 
 use std::fmt;
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt as _, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,13 +17,14 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use crate::disk::os::create_directories;
 use crate::error_text::describe_with_causes;
 use crate::network::{self, BoxStream, Listener, SocketPermissions};
+use crate::platform;
 
 pub mod peer;
 
 pub use self::peer::{ProcessLiveness, UnixPeer};
 
-/// Maximum length of a Unix socket path on Linux: `sun_path` has 108 bytes, including the terminating NUL.
-pub const SOCKET_PATH_LEN_MAX: usize = 107;
+/// Maximum length of a Unix socket path, in bytes.
+pub const SOCKET_PATH_LEN_MAX: usize = platform::SOCKET_PATH_LEN_MAX;
 
 /// The listen backlog, which the system caps at its own maximum (4096).
 const BACKLOG: u32 = 1024;
@@ -144,12 +144,9 @@ impl UnixListener {
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(failed(io::ErrorKind::InvalidInput.into()));
         };
-        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
-        let mut options = std::fs::OpenOptions::new();
-        let folder = options.read(true).custom_flags(flags.bits()).open(folder);
-        let folder = folder.map_err(failed)?;
-        // This short path resolves to the directory, however long its real path is.
-        let address = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name);
+        // The pinned path is short, however long the real one is.
+        let (_handle, pinned) = platform::pin_file(folder, OFlag::O_DIRECTORY).map_err(failed)?;
+        let address = pinned.join(name);
         let mut listener = Self::bind_address(path, &address, mode).await?;
         listener.is_in_volume = true;
         Ok(listener)

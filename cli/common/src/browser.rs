@@ -2,9 +2,11 @@
 
 use std::process::Stdio;
 
-/// Opens a URL in the browser. Returns false if `xdg-open` cannot be started.
+use mintmark_runtime::platform::URL_OPENER;
+
+/// Opens a URL in the browser. Returns false if the system has no program for that.
 pub fn open(url: &str) -> bool {
-    let mut browser = tokio::process::Command::new("xdg-open");
+    let mut browser = tokio::process::Command::new(URL_OPENER);
     browser.arg(url).stdin(Stdio::null()).stdout(Stdio::null());
     browser.stderr(Stdio::null()).spawn().is_ok()
 }

@@ -7,20 +7,19 @@
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek as _, SeekFrom, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
-use nix::fcntl::{Flock, FlockArg, OFlag, PosixFadviseAdvice, posix_fadvise};
-use nix::sys::statvfs::statvfs;
-use rustix::fs::{XattrFlags, setxattr};
+use nix::fcntl::{Flock, FlockArg, OFlag};
+use rustix::fs::{XattrFlags, setxattr, statvfs};
 
 use super::{
     Disk, DiskLock, DiskSpace, FileOwner, InsecureFolder, MODE_PARENT_DIRECTORY, MODE_SECRET,
     READ_LEN_MAX, StoreBackend, UntrustedFile,
 };
+use crate::platform;
 
 /// The write permission bits for group and others.
 const MODE_WRITABLE: u32 = 0o022;
@@ -85,10 +84,10 @@ impl Disk for OsDisk {
 
     fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         let found = statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         Ok(DiskSpace {
-            free_bytes: bytes(found.blocks_available()),
-            total_bytes: bytes(found.blocks()),
+            free_bytes: bytes(found.f_bavail),
+            total_bytes: bytes(found.f_blocks),
         })
     }
 
@@ -185,7 +184,7 @@ impl Disk for OsDisk {
     }
 
     fn change_owner(&self, folder: &Path, owner: FileOwner) -> io::Result<()> {
-        give(folder, owner)
+        change_owner_recursively(folder, owner)
     }
 
     fn label_for_containers(&self, folder: &Path) -> io::Result<()> {
@@ -294,17 +293,12 @@ fn foreign(folder: &Path, is_last: bool) -> Option<InsecureFolder> {
 
 /// Changes ownership recursively. Each file is inspected and changed through the same handle, because its new owner may
 /// already be able to replace it.
-fn give(path: &Path, owner: FileOwner) -> io::Result<()> {
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
-    let file = OpenOptions::new()
-        .read(true)
-        .custom_flags(flags.bits())
-        .open(path)?;
+fn change_owner_recursively(path: &Path, owner: FileOwner) -> io::Result<()> {
+    let (file, itself) = platform::pin_file(path, OFlag::empty())?;
     let found = file.metadata()?;
-    let itself = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
     if found.is_dir() {
         for entry in std::fs::read_dir(&itself)? {
-            give(&itself.join(entry?.file_name()), owner)?;
+            change_owner_recursively(&itself.join(entry?.file_name()), owner)?;
         }
     } else if !found.is_file() || found.nlink() > 1 {
         return Ok(());
@@ -326,8 +320,7 @@ fn open_secret(path: &Path) -> io::Result<File> {
 /// Evicts a file's clean pages from the page cache. After a failed sync they hold data that never reached the device
 /// and that no later sync will write, so a reopened store must read from the device.
 fn read_from_device(file: &File) {
-    let all = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
-    if let Err(error) = posix_fadvise(file, 0, 0, all) {
+    if let Err(error) = platform::evict_cached_pages(file) {
         tracing::debug!(%error, "the system keeps its pages of the file");
     }
 }

@@ -7,18 +7,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use nix::libc;
 use nix::sys::socket::{getsockopt, sockopt};
-use nix::{getsockopt_impl, sockopt_impl};
 
-sockopt_impl!(
-    /// The kernel's statistics for a TCP connection.
-    TcpInfo,
-    GetOnly,
-    libc::IPPROTO_TCP,
-    libc::TCP_INFO,
-    libc::tcp_info
-);
+use crate::platform;
 
 /// Polling interval and limit. The last packets are normally acknowledged within one round trip.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -46,9 +37,9 @@ impl TcpAckTracker {
         };
         for _ in 0..POLLS_MAX {
             // Read the queue before the error, because a reset empties the queue.
-            let waiting = getsockopt(socket, TcpInfo)?.tcpi_unacked;
+            let is_acknowledged = platform::is_all_acknowledged(socket)?;
             match getsockopt(socket, sockopt::SocketError)? {
-                0 if waiting == 0 => return Ok(()),
+                0 if is_acknowledged => return Ok(()),
                 0 => tokio::time::sleep(POLL_INTERVAL).await,
                 error => return Err(io::Error::from_raw_os_error(error)),
             }

@@ -8,12 +8,12 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use async_trait::async_trait;
-use nix::sys::socket::Backlog;
 
 use super::{
     Address, BoxStream, ConnectionPeer, Listener, Network, NotPublicError, SocketPermissions,
     TcpAckTracker, is_public_address,
 };
+use crate::platform::LISTEN_BACKLOG_MAX;
 use crate::task::Executor;
 use crate::unix;
 
@@ -69,7 +69,7 @@ impl Network for OsNetwork {
                 )
             })?;
         // With tokio's backlog of 128, the kernel drops most SYNs of a fleet that reconnects at once.
-        if let Err(error) = nix::sys::socket::listen(&listener, Backlog::MAXALLOWABLE) {
+        if let Err(error) = nix::sys::socket::listen(&listener, LISTEN_BACKLOG_MAX) {
             tracing::warn!(%error, %address, "cannot raise the listen backlog");
         }
         Ok(Box::new(TcpListener(listener)))

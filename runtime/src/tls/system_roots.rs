@@ -10,7 +10,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::disk::Disk;
 
-/// The bundle paths of Debian and Alpine, Fedora and Red Hat, and other systems.
+/// The bundle paths of Debian and Alpine, Fedora and Red Hat, and macOS, whose keychain is not consulted.
 const FILES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",

@@ -13,8 +13,9 @@ use std::sync::Arc;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::stat::Mode;
+
+use crate::platform;
 
 /// Checks whether a specific process is still running.
 pub trait ProcessLiveness: Send + Sync + fmt::Debug {
@@ -105,11 +106,9 @@ impl fmt::Display for UnixPeer {
 
 /// Returns the credentials and liveness handle of the process that connected `socket`.
 pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
-    let credentials = getsockopt(&socket.as_fd(), sockopt::PeerCredentials)?;
-    let pid = u32::try_from(credentials.pid())
-        .ok()
-        .filter(|pid| *pid != 0);
-    let liveness: Arc<dyn ProcessLiveness> = match getsockopt(&socket.as_fd(), sockopt::PeerPidfd) {
+    let (pid, uid, gid) = platform::peer_credentials(socket.as_fd())?;
+    let pid = u32::try_from(pid).ok().filter(|pid| *pid != 0);
+    let liveness: Arc<dyn ProcessLiveness> = match platform::peer_pidfd(socket.as_fd()) {
         Ok(pidfd) => Arc::new(Pidfd(pidfd)),
         // Some kernels refuse a pidfd for a peer that has already been reaped.
         Err(Errno::ESRCH | Errno::EINVAL | Errno::ENODATA) => Arc::new(ExitedProcess),
@@ -121,12 +120,7 @@ pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
         },
         Err(error) => return Err(error.into()),
     };
-    Ok(UnixPeer::new(
-        pid,
-        credentials.uid(),
-        credentials.gid(),
-        liveness,
-    ))
+    Ok(UnixPeer::new(pid, uid, gid, liveness))
 }
 
 /// A pidfd for the peer (Linux 6.5 and later).

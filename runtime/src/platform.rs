@@ -1,0 +1,16 @@
+//! The system calls and limits that differ between Linux and macOS. The rest of this crate is the same on both.
+//!
+//! macOS runs only the client. Where it lacks something that only the daemons need, the function returns `Unsupported`.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
+
+#[cfg(target_os = "linux")]
+pub use self::linux::*;
+#[cfg(target_os = "macos")]
+pub use self::macos::*;
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+compile_error!("Mintmark builds on Linux, and its client also on macOS");

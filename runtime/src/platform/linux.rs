@@ -1,0 +1,98 @@
+//! The Linux side of [`super`].
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{OFlag, PosixFadviseAdvice, posix_fadvise};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::socket::{Backlog, getsockopt, sockopt};
+use nix::time::ClockId;
+
+/// The program that opens a URL in the user's browser.
+pub const URL_OPENER: &str = "xdg-open";
+/// `sun_path` has 108 bytes, including the terminating NUL.
+pub(crate) const SOCKET_PATH_LEN_MAX: usize = 107;
+pub(crate) const LISTEN_BACKLOG_MAX: Backlog = Backlog::MAXALLOWABLE;
+/// The highest soft limit of open files that can be set, apart from the hard limit.
+pub(crate) const OPEN_FILES_MAX: u64 = u64::MAX;
+/// Time since boot, excluding suspend.
+pub(crate) const AWAKE_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
+/// Time since boot, including suspend.
+pub(crate) const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
+
+/// Returns the host name. It is read as a file, so that a simulated host can have its own.
+pub(crate) fn host_name(read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {
+    String::from_utf8(read(Path::new("/proc/sys/kernel/hostname")).ok()?).ok()
+}
+
+/// Stops other processes of the same user from reading this one's memory.
+pub(crate) fn deny_debuggers() -> nix::Result<()> {
+    nix::sys::prctl::set_dumpable(false)
+}
+
+/// Limits this process to `bytes` on top of what it has already mapped.
+pub(crate) fn limit_memory(bytes: u64) -> nix::Result<()> {
+    // The limit counts all mappings, used or not, including the allocator's reserve and a stack per processor.
+    let data_max = mapped_data_bytes().unwrap_or(0).saturating_add(bytes);
+    setrlimit(Resource::RLIMIT_DATA, data_max, data_max)
+}
+
+/// Returns the value that the kernel checks against `RLIMIT_DATA`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the limit applies to the real process, not to a simulated host"
+)]
+fn mapped_data_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let (_, after) = status.split_once("VmData:")?;
+    let kibibytes: u64 = after.split_whitespace().next()?.parse().ok()?;
+    kibibytes.checked_mul(1024)
+}
+
+/// Evicts a file's clean pages from the page cache.
+pub(crate) fn evict_cached_pages(file: &File) -> nix::Result<()> {
+    posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+}
+
+/// Opens a file without following a symbolic link. Returns the handle, and a short path that resolves to this same file
+/// for as long as the handle is open.
+pub(crate) fn pin_file(path: &Path, flags: OFlag) -> io::Result<(File, PathBuf)> {
+    let flags = flags | OFlag::O_PATH | OFlag::O_NOFOLLOW;
+    let mut options = OpenOptions::new();
+    let file = options.read(true).custom_flags(flags.bits()).open(path)?;
+    let pinned = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    Ok((file, pinned))
+}
+
+/// Returns the PID, UID and GID of the process that connected a Unix socket.
+pub(crate) fn peer_credentials(socket: BorrowedFd<'_>) -> nix::Result<(i32, u32, u32)> {
+    let peer = getsockopt(&socket, sockopt::PeerCredentials)?;
+    Ok((peer.pid(), peer.uid(), peer.gid()))
+}
+
+/// Returns a pidfd for the process that connected a Unix socket.
+pub(crate) fn peer_pidfd(socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
+    getsockopt(&socket, sockopt::PeerPidfd)
+}
+
+/// Returns true if the peer of a TCP connection has acknowledged every segment.
+pub(crate) fn is_all_acknowledged(socket: &OwnedFd) -> io::Result<bool> {
+    Ok(getsockopt(socket, tcp::TcpInfo)?.tcpi_unacked == 0)
+}
+
+/// The macro declares a public type, which this module keeps out of the crate's interface.
+mod tcp {
+    use nix::{getsockopt_impl, libc, sockopt_impl};
+
+    sockopt_impl!(
+        /// The kernel's statistics for a TCP connection.
+        TcpInfo,
+        GetOnly,
+        libc::IPPROTO_TCP,
+        libc::TCP_INFO,
+        libc::tcp_info
+    );
+}
