@@ -1,10 +1,13 @@
 //! Defines the command line: commands, flags and examples.
 
 use clap::{Arg, Args, CommandFactory as _, Parser, Subcommand};
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::connect::ConnectArgs;
+#[cfg(feature = "daemons")]
+use mintmark_daemon_commands as daemons;
+use mintmark_svid_files as svid_files;
 
 use crate::command;
-use crate::connect::ConnectArgs;
-use crate::output::OutputFormat;
 
 /// A SPIFFE certificate authority that issues short-lived workload identities and keeps a verifiable audit log.
 #[derive(Debug, Parser)]
@@ -134,12 +137,15 @@ pub enum Color {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Set up a server on this machine, to create a new cluster or join an existing one.
-    Init(command::init::InitArgs),
+    #[cfg(feature = "daemons")]
+    Init(daemons::init::InitArgs),
     /// Run a local cluster and agent for development and testing.
-    Dev(command::dev::DevArgs),
+    #[cfg(feature = "daemons")]
+    Dev(daemons::dev::DevArgs),
     /// Run a CA server.
     #[command(subcommand)]
-    Server(command::daemon::ServerCommand),
+    #[cfg(feature = "daemons")]
+    Server(daemons::daemon::ServerCommand),
     /// Run and manage node agents.
     #[command(subcommand)]
     Agent(command::agent::AgentCommand),
@@ -156,7 +162,7 @@ pub enum Command {
     #[command(subcommand)]
     X509(command::x509::X509Command),
     /// Keep certificate files up to date for services such as nginx, and reload them on renewal.
-    Export(command::export::ExportArgs),
+    Export(svid_files::export::ExportArgs),
     /// Fetch, mint and validate JWT-SVIDs.
     #[command(subcommand)]
     Jwt(command::jwt::JwtCommand),
@@ -164,9 +170,9 @@ pub enum Command {
     #[command(subcommand)]
     Oidc(command::oidc::OidcCommand),
     /// Run a command with an SVID obtained by token exchange, for example in a CI job with no agent.
-    Exchange(command::exchange::ExchangeArgs),
+    Exchange(svid_files::exchange::ExchangeArgs),
     /// Run a command with secrets from the cluster, OpenBao or Vault.
-    Run(command::run::RunArgs),
+    Run(svid_files::run::RunArgs),
     /// Store secrets and control which workloads can read them.
     #[command(subcommand)]
     Secret(command::secret::SecretCommand),
@@ -184,6 +190,7 @@ pub enum Command {
     Cluster(command::cluster::ClusterCommand),
     /// Create, verify and restore encrypted backups of the cluster.
     #[command(subcommand)]
+    #[cfg(feature = "daemons")]
     Backup(command::backup::BackupCommand),
     /// Manage federation with other trust domains.
     #[command(subcommand)]
@@ -227,14 +234,15 @@ pub enum Command {
     /// Explain which identities a process or user receives, or which workloads receive an identity.
     Explain(command::explain::ExplainArgs),
     /// Diagnose faults and insecure settings in the cluster and in the local server and agent.
-    Doctor(command::doctor::DoctorArgs),
+    Doctor(mintmark_doctor::command::DoctorArgs),
     /// List upcoming expirations and their impact.
     Expiring(command::expiring::ExpiringArgs),
     /// Open a web console for browsing identities, expirations and changes.
     Ui(command::ui::UiArgs),
     /// Validate configuration files.
     #[command(subcommand)]
-    Config(command::config::ConfigCommand),
+    #[cfg(feature = "daemons")]
+    Config(daemons::config::ConfigCommand),
     /// Sign in to a remote cluster.
     Login(command::login::LoginArgs),
     /// End the session started by `mintmark login`.
@@ -256,10 +264,13 @@ pub enum Command {
     Completions(command::completions::CompletionsArgs),
     /// Generate man pages.
     Man(command::man::ManArgs),
+    #[cfg(not(feature = "daemons"))]
+    #[command(flatten)]
+    Unavailable(crate::without_daemons::TopLevelCommand),
 }
 
 pub mod hints;
-#[cfg(test)]
+#[cfg(all(test, feature = "daemons"))]
 mod mentions;
 #[cfg(test)]
 mod tests {
@@ -308,6 +319,23 @@ mod tests {
             .to_string();
         assert!(refused.contains("Usage: mintmark explain"), "{refused}");
         assert!(!refused.contains("--mintmark-dir"), "{refused}");
+    }
+
+    #[test]
+    #[cfg(feature = "daemons")]
+    fn the_agent_shortcut_agrees_with_the_parser() {
+        for line in [
+            "mintmark agent run --config a.toml",
+            "mintmark agent run --exit-with-parent --config /a.toml",
+        ] {
+            let words: Vec<std::ffi::OsString> = line.split(' ').map(Into::into).collect();
+            let cli = Cli::try_parse_from(&words).unwrap();
+            let Command::Agent(command::agent::AgentCommand::Run(parsed)) = cli.command else {
+                panic!("{line}");
+            };
+            let shortcut = daemons::agent_startup::parse(&words[1..]).unwrap();
+            assert_eq!(format!("{shortcut:?}"), format!("{parsed:?}"));
+        }
     }
 
     #[test]

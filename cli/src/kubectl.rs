@@ -13,20 +13,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{Args, Parser, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_client::approval_args::ApprovalArgs;
+use mintmark_client::connect::ConnectArgs;
+use mintmark_client::failure::Failure;
+use mintmark_doctor::finding::{Finding, Severity, report_findings};
 use mintmark_runtime::host::Host;
 
 use self::explain_pod::ExplainPodArgs;
 use self::installation::{ClusterInstallation, DaemonPod};
 use self::program::Kubectl;
 use self::tunnel::{AGENT_SOCKET, KubectlNetwork, SERVER_SOCKET};
-use crate::approval_args::ApprovalArgs;
 use crate::args::Color;
-use crate::checklist::{self, Finding, Severity};
 use crate::command;
-use crate::connect::ConnectArgs;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{Output, OutputFormat};
 
 /// The binary's name when kubectl runs it.
 const PLUGIN: &str = "kubectl-mintmark";
@@ -156,19 +156,18 @@ impl PluginOptions {
             server: server.clone(),
             agent: agent.cloned(),
         };
-        Context {
-            host: Host {
-                network: Arc::new(network),
-                ..Host::os()
-            },
-            output: Output::new(self.output).with_headers(!self.no_headers),
-            args: ConnectArgs {
-                server_socket: Some(SERVER_SOCKET.into()),
-                agent_socket: Some(AGENT_SOCKET.into()),
-                approval: self.approval.clone(),
-                ..ConnectArgs::default()
-            },
-        }
+        let host = Host {
+            network: Arc::new(network),
+            ..Host::os()
+        };
+        let args = ConnectArgs {
+            server_socket: Some(SERVER_SOCKET.into()),
+            agent_socket: Some(AGENT_SOCKET.into()),
+            approval: self.approval.clone(),
+            ..ConnectArgs::default()
+        };
+        let output = Output::new(self.output).with_headers(!self.no_headers);
+        Context::new(host, output, args)
     }
 }
 
@@ -181,14 +180,14 @@ async fn check(
     let waiting = installation.pods.iter().filter(|pod| !pod.is_ready);
     let mut findings: Vec<Finding> = waiting.map(not_ready).collect();
     let channel = context.args.connect_server(&context.host).await?;
-    let found = checklist::check_cluster(channel, None, context).await;
+    let found = mintmark_doctor::check_cluster(channel, None, context).await;
     let server = &installation.server;
     findings.extend(
         found
             .into_iter()
             .map(|finding| advise_for_chart(finding, server)),
     );
-    command::doctor::report_findings(findings, args.fail_on, context)
+    report_findings(findings, args.fail_on, context)
 }
 
 fn not_ready(pod: &DaemonPod) -> Finding {

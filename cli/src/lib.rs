@@ -1,6 +1,7 @@
 //! The implementation of the `mintmark` binary.
 //!
-//! [`main`] turns an outcome into output and an exit code. Each command has a file in `command/`.
+//! [`main`] turns an outcome into output and an exit code. Each command has a file in `command/` or in one of the
+//! crates below `cli/`. Without the feature `daemons`, the binary is a client only.
 //!
 //! It is a library so that Cargo can compile it in parallel with the server crates. A binary would wait for them.
 
@@ -9,55 +10,33 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
-mod agent_presence;
-mod agent_startup;
-mod approval_args;
-mod approvals;
 mod args;
-mod browser;
-mod checklist;
-mod cluster_probe;
 mod command;
-mod connect;
-mod consistency;
-mod context;
-mod duration;
-mod error_index;
-mod exit_message;
-mod failover;
-mod failure;
-mod hidden_input;
-mod installation;
-mod invitation;
-mod join_token;
 mod kubectl;
-mod output;
-mod remote;
-mod service;
-mod shell;
-mod short_ids;
-mod stopped_server;
-mod svid_files;
-mod time_format;
-mod upgrade;
-mod workload_api;
+#[cfg(any(test, not(feature = "daemons")))]
+mod without_daemons;
 
 use std::process::ExitCode;
 
+use args::{Cli, Color, Command};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{FromArgMatches as _, Parser as _};
-use mintmark_runtime::host::Host;
-use tokio::runtime::Builder;
-
-use args::{Cli, Color, Command};
 use command::report::ReportCommand;
-use context::Context;
-use failure::{Exit, Failure};
-use output::{Output, OutputFormat, print_error, print_styled_note};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::{Output, OutputFormat, print_error};
+use mintmark_client::error_index;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_styled_note;
+#[cfg(feature = "daemons")]
+use mintmark_daemon_commands as daemons;
+use mintmark_runtime::host::Host;
+use mintmark_svid_files as svid_files;
+use tokio::runtime::Builder;
 
 /// Error code for an invalid command line.
 const WRONG_USAGE: &str = "MM-3004";
+#[cfg(feature = "daemons")]
 const AGENT_WORKER_THREADS_MAX: usize = 2;
 
 /// Parses the command line. A directory flag overrides sockets from the environment, which may belong to another
@@ -96,6 +75,7 @@ fn parse() -> Result<Cli, clap::Error> {
         cli.global.html = format == "html";
     }
     let is_asked_for = |argument| is_from(argument, ValueSource::CommandLine);
+    #[cfg(feature = "daemons")]
     if matches!(cli.command, Command::Dev(_)) && is_asked_for("server") {
         let what = "`mintmark dev` goes to no server; --servers says how many it starts";
         return Err(command.error(ErrorKind::UnknownArgument, what));
@@ -110,7 +90,7 @@ fn parse() -> Result<Cli, clap::Error> {
 }
 
 /// Handles `mintmark help MM-1234`, which explains an error code offline.
-fn explained() -> Option<String> {
+fn requested_code_explanation() -> Option<String> {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     match words.as_slice() {
         [help, code] if help == "help" => error_index::explain_code(code.to_str()?),
@@ -121,15 +101,19 @@ fn explained() -> Option<String> {
 /// Runs the command that the process was started with.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let is_plugin = kubectl::is_plugin(std::env::args_os().next().as_deref());
-    match agent_startup::parse(&arguments).filter(|_| !is_plugin) {
-        Some(args) => execute_on(agent_runtime(), agent_startup::run(args)),
-        None => parse_and_execute(is_plugin),
+    #[cfg(feature = "daemons")]
+    if !is_plugin {
+        let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+        if let Some(args) = daemons::agent_startup::parse(&arguments) {
+            return execute_on(agent_runtime(), daemons::agent_startup::run(args));
+        }
     }
+    parse_and_execute(is_plugin)
 }
 
 /// An agent mostly waits. A worker for each core of a large node would only add stacks and heaps.
+#[cfg(feature = "daemons")]
 fn agent_runtime() -> Builder {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut runtime = Builder::new_multi_thread();
@@ -140,7 +124,7 @@ fn agent_runtime() -> Builder {
 // Inlined, its large stack frame would be touched by the agent too.
 #[inline(never)]
 fn parse_and_execute(is_plugin: bool) -> ExitCode {
-    if let Some(text) = explained() {
+    if let Some(text) = requested_code_explanation() {
         return match Output::new(OutputFormat::Table).print_raw(&text) {
             Ok(()) => ExitCode::SUCCESS,
             Err(failure) => ExitCode::from(failure.exit() as u8),
@@ -210,33 +194,33 @@ fn wrong_usage(error: &clap::Error) -> String {
 }
 
 async fn run(cli: Cli) -> Result<u8, Failure> {
-    let context = Context {
-        host: Host::os(),
-        output: Output::new(cli.global.output)
-            .with_headers(!cli.global.no_headers)
-            .with_html(cli.global.html),
-        args: cli.global.args,
-    };
-    let context = &context;
+    let output = Output::new(cli.global.output)
+        .with_headers(!cli.global.no_headers)
+        .with_html(cli.global.html);
+    let context = &Context::new(Host::os(), output, cli.global.args);
     match cli.command {
-        Command::Init(args) => return command::init::run(args, context).await,
-        Command::Dev(args) => return command::dev::run(args, context).await,
-        Command::Server(args) => return command::daemon::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        Command::Init(args) => return daemons::init::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        Command::Dev(args) => return daemons::dev::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        Command::Server(args) => return daemons::daemon::run(args, context).await,
         Command::Agent(args) => return command::agent::run(args, context).await,
-        Command::Exchange(args) => return Box::pin(command::exchange::run(args, context)).await,
-        Command::Run(args) => return Box::pin(command::run::run(args, context)).await,
+        Command::Exchange(args) => return Box::pin(svid_files::exchange::run(args, context)).await,
+        Command::Run(args) => return Box::pin(svid_files::run::run(args, context)).await,
         Command::Secret(args) => command::secret::run(args, context).await,
         Command::Entry(args) => command::entry::run(args, context).await,
         Command::Token(args) => command::token::run(args, context).await,
         Command::Bundle(args) => command::bundle::run(args, context).await,
         Command::X509(args) => command::x509::run(args, context).await,
-        Command::Export(args) => command::export::run(args, context).await,
+        Command::Export(args) => svid_files::export::run(args, context).await,
         Command::Jwt(args) => command::jwt::run(args, context).await,
         Command::Issuer(args) => command::issuer::run(args, context).await,
         Command::Delegation(args) => command::delegation::run(args, context).await,
         Command::Oidc(args) => command::oidc::run(args, context).await,
         Command::Authority(args) => command::authority::run(args, context).await,
         Command::Cluster(args) => command::cluster::run(args, context).await,
+        #[cfg(feature = "daemons")]
         Command::Backup(args) => Box::pin(command::backup::run(args, context)).await,
         Command::Federation(args) => command::federation::run(args, context).await,
         Command::Import(args) => Box::pin(command::import::run(args, context)).await,
@@ -252,10 +236,16 @@ async fn run(cli: Cli) -> Result<u8, Failure> {
         Command::Incident(args) => command::incident::run(args, context).await,
         Command::Witness(command) => command::witness::run(command, context).await,
         Command::Explain(args) => command::explain::run(args, context).await,
-        Command::Doctor(args) => command::doctor::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        Command::Doctor(args) => daemons::doctor::run(args, context).await,
+        #[cfg(not(feature = "daemons"))]
+        Command::Doctor(args) => mintmark_doctor::command::run(args, context).await,
+        #[cfg(not(feature = "daemons"))]
+        Command::Unavailable(command) => Err(command.refuse()),
         Command::Expiring(args) => command::expiring::run(args, context).await,
         Command::Ui(args) => command::ui::run(args, context).await,
-        Command::Config(args) => command::config::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        Command::Config(args) => daemons::config::run(args, context).await,
         Command::Login(args) => Box::pin(command::login::login(args, context)).await,
         Command::Logout => command::login::logout(context).await,
         Command::Whoami => command::login::whoami(context).await,

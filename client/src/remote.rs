@@ -48,15 +48,15 @@ impl ConnectArgs {
     }
 }
 
-/// A context and its name.
-pub struct NamedContext {
+/// A context as loaded from the store.
+pub struct StoredContext {
     /// The store that holds it.
     pub contexts: Contexts,
     pub name: ContextName,
     pub cluster: ClusterContext,
 }
 
-impl NamedContext {
+impl StoredContext {
     /// Returns the context's directory.
     pub fn folder(&self) -> PathBuf {
         self.contexts.folder_of(&self.name)
@@ -68,7 +68,7 @@ pub struct RemoteCluster {
     /// Addresses to try, in this order.
     pub servers: Vec<Address>,
     /// The context, unless only addresses were given.
-    pub cluster: Option<NamedContext>,
+    pub cluster: Option<StoredContext>,
     /// The explicitly requested identity.
     identity: Option<PathBuf>,
 }
@@ -109,7 +109,7 @@ impl RemoteCluster {
         Ok(Some(Self {
             servers,
             identity: identity.or_else(|| cluster.identity.clone()),
-            cluster: Some(NamedContext {
+            cluster: Some(StoredContext {
                 contexts,
                 name,
                 cluster,

@@ -11,14 +11,13 @@ use super::Cli;
 use crate::kubectl::PluginCli;
 
 /// Directories and files to scan for commands.
-const SOURCES: [&str; 17] = [
+const SOURCES: [&str; 16] = [
     "benches",
-    "ca-server/attestation/src",
-    "ca-server/audit/src",
-    "ca-server/consensus/src",
-    "ca-server/src",
-    "ca-server/vault/src",
-    "cli/src",
+    "ca-server",
+    "cli",
+    "client",
+    "governance/src",
+    "witness/src",
     "identity/src",
     "node-agent/src",
     "runtime/src",

@@ -2,10 +2,10 @@
 
 use clap::Args;
 use clap_complete::Shell;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::Failure;
 
 use crate::args;
-use crate::context::Context;
-use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -3,22 +3,21 @@
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::invitation::Invitation;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
+use mintmark_client::remote::{RemoteCluster, trust};
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use node_agent::statement::VerifiedStatement;
-use serde::Serialize;
-
-use super::backup::parse_pin;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::invitation::Invitation;
-use crate::output::{TableRow, print_note};
-use crate::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
-use crate::remote::{RemoteCluster, trust};
+use mintmark_proto::statement::VerifiedStatement;
 
 /// Subcommands of `mintmark context`.
 #[derive(Debug, Subcommand)]
@@ -70,59 +69,28 @@ pub struct AddArgs {
     #[arg(long, value_name = "NAME", requires = "pin")]
     trust_domain: Option<TrustDomain>,
     /// Hash of the trust domain key, as shown by `mintmark cluster status`.
-    #[arg(long, value_name = "HEX", value_parser = parse_pin, requires = "trust_domain")]
+    #[arg(long, value_name = "HEX", value_parser = trust::parse_pin, requires = "trust_domain")]
     pin: Option<TrustDomainKeyPin>,
     /// Make this the default context.
     #[arg(long = "use")]
     make_current: bool,
 }
 
-#[derive(Serialize)]
-struct ContextDocument {
-    name: String,
-    current: bool,
-    servers: Vec<String>,
-    trust_domain: String,
-    pin: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    identity: Option<String>,
-}
-
-impl ContextDocument {
-    fn new(name: &ContextName, cluster: &ClusterContext, contexts: &Contexts) -> Self {
-        let identity = cluster.identity.as_ref();
-        Self {
-            name: name.as_str().to_owned(),
-            current: contexts.current().as_ref() == Some(name),
-            servers: cluster.servers.iter().map(ToString::to_string).collect(),
-            trust_domain: cluster.trust_domain.to_string(),
-            pin: hex::encode(cluster.pin),
-            identity: identity.map(|path| path.display().to_string()),
-        }
-    }
-}
-
-impl TableRow for ContextDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["NAME", "CURRENT", "TRUST DOMAIN", "SERVERS"];
-        if wide {
-            titles.extend(["IDENTITY", "PIN"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let current = if self.current { "yes" } else { "" };
-        let mut cells = vec![
-            self.name.clone(),
-            current.to_owned(),
-            self.trust_domain.clone(),
-            self.servers.join(","),
-        ];
-        if wide {
-            cells.extend([self.identity.clone().unwrap_or_default(), self.pin.clone()]);
-        }
-        cells
+fn describe(name: &ContextName, cluster: &ClusterContext, is_current: bool) -> Record {
+    let servers: Vec<_> = cluster.servers.iter().map(ToString::to_string).collect();
+    let pin = hex::encode(cluster.pin);
+    let identity = cluster.identity.as_ref();
+    let identity = identity.map(|path| path.display().to_string());
+    record! {
+        "name": name.as_str() => column("NAME"), label("context");
+        "current": is_current => column("CURRENT"), text(if is_current { "yes" } else { "" });
+        _: cluster.trust_domain.as_str() => column("TRUST DOMAIN"), label("trust domain");
+        "servers": servers => column("SERVERS"), label("servers");
+        "trust_domain": cluster.trust_domain.as_str();
+        _: identity.as_deref().unwrap_or_default() => wide("IDENTITY");
+        "pin": pin => wide("PIN");
+        _: format!("{pin}, which the servers have shown") => label("pin");
+        "identity": identity => optional, optional_label("identity");
     }
 }
 
@@ -133,21 +101,21 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
             let contexts = Contexts::require_for_user(&context.host)?;
             if name == LOCAL_CONTEXT {
                 contexts.make_current(None)?;
-                return tell_current(LOCAL_CONTEXT, context);
+                return print_current(LOCAL_CONTEXT, context);
             }
             let name = ContextName::parse(&name)?;
             contexts.get(&name)?;
             contexts.make_current(Some(&name))?;
-            tell_current(name.as_str(), context)
+            print_current(name.as_str(), context)
         }
         ContextCommand::List => {
             let contexts = Contexts::require_for_user(&context.host)?;
-            let mut documents = Vec::new();
+            let (current, mut records) = (contexts.current(), Vec::new());
             for name in contexts.names() {
                 let cluster = contexts.get(&name)?;
-                documents.push(ContextDocument::new(&name, &cluster, &contexts));
+                records.push(describe(&name, &cluster, current.as_ref() == Some(&name)));
             }
-            context.output.print_list(&documents, "contexts")
+            context.output.print_records(records, "contexts")
         }
         ContextCommand::Remove { name } => {
             let contexts = Contexts::require_for_user(&context.host)?;
@@ -157,25 +125,16 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
                 contexts.make_current(None)?;
             }
             contexts.remove(&name)?;
-            #[derive(Serialize)]
-            struct Removed<'a> {
-                removed: &'a str,
-            }
-            let removed = name.as_str();
-            let fields = [("removed", removed.to_owned())];
-            context.output.print_item(&Removed { removed }, &fields)
+            let removed = record! { "removed": name.as_str() => label("removed") };
+            context.output.print_record(&removed)
         }
         ContextCommand::Invite { name } => invite(name, context).await,
     }
 }
 
-fn tell_current(current: &str, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Current<'a> {
-        current: &'a str,
-    }
-    let fields = [("current", current.to_owned())];
-    context.output.print_item(&Current { current }, &fields)
+fn print_current(current: &str, context: &Context) -> Result<(), Failure> {
+    let current = record! { "current": current => label("current") };
+    context.output.print_record(&current)
 }
 
 async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
@@ -199,7 +158,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
             let statement = asked.send(host).await?;
             (trust_domain, statement)
         }
-        _ => recognised(&given, context).await?,
+        _ => identify_cluster(&given, context).await?,
     };
     let identity = connect.identity.as_ref();
     let identity = identity.filter(|path| !path.as_os_str().is_empty());
@@ -218,20 +177,11 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     if args.make_current {
         contexts.make_current(Some(&name))?;
     }
-    let document = ContextDocument::new(&name, &cluster, &contexts);
-    let mut fields = vec![
-        ("context", document.name.clone()),
-        ("trust domain", document.trust_domain.clone()),
-        ("servers", document.servers.join("\n")),
-        (
-            "pin",
-            format!("{}, which the servers have shown", document.pin),
-        ),
-    ];
-    fields.extend(document.identity.clone().map(|from| ("identity", from)));
-    context.output.print_item(&document, &fields)?;
-    if !document.current && !context.output.is_machine_readable() {
-        let name = &document.name;
+    let is_current = contexts.current().as_ref() == Some(&name);
+    let added = describe(&name, &cluster, is_current);
+    context.output.print_record(&added)?;
+    if !is_current && !context.output.is_machine_readable() {
+        let name = name.as_str();
         print_note(&format!(
             "\nTo send commands there: `--context {name}`, or for all of them `mintmark context use {name}`"
         ));
@@ -240,7 +190,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
 }
 
 /// Identifies the cluster by authenticating its servers with the bundle of the user's own identity.
-async fn recognised(
+async fn identify_cluster(
     given: &RemoteCluster,
     context: &Context,
 ) -> Result<(TrustDomain, VerifiedStatement), Failure> {
@@ -270,13 +220,11 @@ async fn invite(name: Option<String>, context: &Context) -> Result<(), Failure> 
     let invitation = Invitation::from_status(&send_request("get the status", asked).await?);
     let name = name.unwrap_or_else(|| invitation.trust_domain.clone());
     let name = ContextName::parse(&name)?;
-    #[derive(Serialize)]
-    struct Line {
-        command: String,
-    }
     let command = invitation.for_operator(name.as_str());
     if context.output.is_machine_readable() {
-        return context.output.print_structured(&Line { command });
+        return context
+            .output
+            .print_structured(&record! { "command": command });
     }
     context.output.print_raw(&command)
 }

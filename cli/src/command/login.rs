@@ -1,7 +1,7 @@
 //! `mintmark login`, `logout` and `whoami`: manage the operator SVID used for remote administration.
 //!
 //! The private key is generated locally and never leaves this machine. The ID token is bound to it, so a stolen token
-//! is useless. `remote/session.rs` renews the SVID.
+//! is useless. [`SignInSession`] renews the SVID.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,27 +9,28 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
-use mintmark_identity::clock::Timestamp;
+use mintmark_cli_common::browser;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::{print_note, to_one_line};
+use mintmark_client::remote::callback::BrowserCallback;
+use mintmark_client::remote::openid::{
+    ProviderRefusal, ProviderTokens, TokenError, request_tokens,
+};
+use mintmark_client::remote::session::{
+    RefreshCredentials, SessionKey, SignInSession, provider_unreachable_error,
+};
+use mintmark_client::remote::{RemoteCluster, StoredContext, no_context_error};
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_governance::id_token::nonce_for_key;
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::id_token::nonce_for_key;
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_runtime::host::Host;
-use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
-
-use crate::browser;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{print_note, to_one_line};
-use crate::remote::callback::BrowserCallback;
-use crate::remote::openid::{ProviderRefusal, ProviderTokens, TokenError, request_tokens};
-use crate::remote::session::{
-    RefreshCredentials, SessionKey, SignInSession, provider_unreachable_error,
-};
-use crate::remote::{NamedContext, RemoteCluster, no_context_error};
 
 /// Makes the provider reauthenticate the user instead of reusing its session.
 const PROMPT_LOGIN: &str = "login";
@@ -84,7 +85,7 @@ struct NewSession {
     given: wire::Session,
     /// The user's display name from the provider.
     name: Option<String>,
-    cluster: NamedContext,
+    cluster: StoredContext,
 }
 
 /// Reauthenticates at the provider even if a session exists.
@@ -137,30 +138,14 @@ async fn sign_in(
 }
 
 fn print_new_session(signed_in: &NewSession, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct SignedIn<'a> {
-        context: &'a str,
-        spiffe_id: &'a str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        name: Option<&'a str>,
-        session_until: String,
-    }
-    let given = &signed_in.given;
-    let until = Timestamp::from_unix_millis(given.session_until_ms).to_string();
-    let document = SignedIn {
-        context: signed_in.cluster.name.as_str(),
-        spiffe_id: &given.spiffe_id,
-        name: signed_in.name.as_deref(),
-        session_until: until.clone(),
-    };
-    let mut fields = vec![
-        ("signed in to", document.context.to_owned()),
-        ("as", given.spiffe_id.clone()),
-    ];
-    // Show the name, since the browser may be signed in to a different account.
-    fields.extend(document.name.map(|name| ("name", to_one_line(name))));
-    fields.push(("until", until));
-    context.output.print_item(&document, &fields)
+    let (given, name) = (&signed_in.given, signed_in.name.as_deref());
+    context.output.print_record(&record! {
+        "context": signed_in.cluster.name.as_str() => label("signed in to");
+        "spiffe_id": given.spiffe_id => label("as");
+        // Show the name, since the browser may be signed in to a different account.
+        "name": name => optional, text(to_one_line(name.unwrap_or_default())), optional_label("name");
+        "session_until": format_unix_millis(given.session_until_ms) => label("until");
+    })
 }
 
 /// Authenticates the user at the identity provider through a browser.
@@ -352,64 +337,27 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
             "The session is forgotten here, but the servers were not told, so it ends by itself: {why}"
         ));
     }
-    #[derive(Serialize)]
-    struct SignedOut<'a> {
-        signed_out: &'a str,
-    }
-    let signed_out = named.name.as_str();
-    let fields = [("signed out of", signed_out.to_owned())];
-    context
-        .output
-        .print_item(&SignedOut { signed_out }, &fields)
+    let signed_out = record! { "signed_out": named.name.as_str() => label("signed out of") };
+    context.output.print_record(&signed_out)
 }
 
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Me {
-        caller: String,
-        #[serde(skip_serializing_if = "String::is_empty")]
-        name: String,
-        roles: Vec<String>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        shows: Vec<String>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        session_until: Option<String>,
-    }
     let channel = context.args.connect_server(&context.host).await?;
     let mut client = SignInClient::new(channel);
-    let asked = client.who_am_i(wire::WhoAmIRequest {});
-    let answer = send_request("find out who you are", asked).await?;
-    let until = (answer.session_until_ms != 0)
-        .then(|| Timestamp::from_unix_millis(answer.session_until_ms).to_string());
-    let me = Me {
-        caller: answer.caller,
-        name: answer.name,
-        roles: answer.roles,
-        shows: answer.selectors,
-        session_until: until,
-    };
-    let mut fields = vec![("you are", me.caller.clone())];
-    if !me.name.is_empty() {
-        fields.push(("name", me.name.clone()));
-    }
-    let roles = match me.roles.is_empty() {
+    let call = client.who_am_i(wire::WhoAmIRequest {});
+    let me = send_request("find out who you are", call).await?;
+    let no_roles = if me.selectors.is_empty() {
+        "none: an admin can give you one with `mintmark grant create`"
+    } else {
         // An operator has a single session, and only that session has roles.
-        true if !me.shows.is_empty() => {
-            "none. If you signed in again elsewhere, that ended this session: run `mintmark login`. Otherwise an admin can \
-             give you a role with `mintmark grant create`"
-                .to_owned()
-        }
-        true => "none: an admin can give you one with `mintmark grant create`".to_owned(),
-        false => me.roles.join("\n"),
+        "none. If you signed in again elsewhere, that ended this session: run `mintmark login`. Otherwise an admin can \
+         give you a role with `mintmark grant create`"
     };
-    fields.push(("roles", roles));
-    if !me.shows.is_empty() {
-        fields.push(("you showed", me.shows.join("\n")));
-    }
-    fields.extend(
-        me.session_until
-            .clone()
-            .map(|until| ("signed in until", until)),
-    );
-    context.output.print_item(&me, &fields)
+    context.output.print_record(&record! {
+        "caller": me.caller => label("you are");
+        "name": me.name => omit_empty, optional_label("name");
+        "roles": me.roles => label("roles"), or(no_roles);
+        "shows": me.selectors => omit_empty, optional_label("you showed");
+        "session_until": format_optional_unix_millis(me.session_until_ms) => optional, optional_label("signed in until");
+    })
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap_mangen::Man;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::{MODE_PARENT_DIRECTORY, MODE_PUBLIC};
 
 use crate::args;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  mintmark man /usr/local/share/man/man1")]

@@ -1,52 +1,30 @@
 //! `mintmark version`: prints version and build information.
 
-use serde::Serialize;
-
-use crate::context::Context;
-use crate::failure::Failure;
-
-#[derive(Serialize)]
-struct Version {
-    version: &'static str,
-    profile: &'static str,
-    target: String,
-    /// Always false, as in every release. Kept for compatibility.
-    failpoints: bool,
-    /// Always false, like `failpoints`.
-    mutations: bool,
-    agent_protocol: &'static str,
-    peer_protocol: &'static str,
-    cryptography: String,
-    /// Whether the cryptographic module is in FIPS mode.
-    fips: bool,
-}
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::failure::Failure;
 
 pub fn run(context: &Context) -> Result<(), Failure> {
     let fips = aws_lc_rs::try_fips_mode().is_ok();
-    let version = Version {
-        version: env!("CARGO_PKG_VERSION"),
-        profile: if cfg!(debug_assertions) {
-            "debug"
-        } else {
-            "release"
-        },
-        target: format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS),
-        failpoints: false,
-        mutations: false,
-        agent_protocol: "mintmark.agent.v1",
-        peer_protocol: "mintmark.raft.v1",
-        cryptography: cryptographic_module(fips),
-        fips,
+    let profile = if cfg!(debug_assertions) {
+        "debug"
+    } else {
+        "release"
     };
-    let fields = [
-        ("version", version.version.to_owned()),
-        ("profile", version.profile.to_owned()),
-        ("target", version.target.clone()),
-        ("agent protocol", version.agent_protocol.to_owned()),
-        ("peer protocol", version.peer_protocol.to_owned()),
-        ("cryptography", version.cryptography.clone()),
-    ];
-    context.output.print_item(&version, &fields)
+    let has_daemons = cfg!(feature = "daemons");
+    context.output.print_record(&record! {
+        "version": env!("CARGO_PKG_VERSION") => label("version");
+        "profile": profile => label("profile");
+        "target": format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS) => label("target");
+        // Both are false in every release, and kept for compatibility.
+        "failpoints": false;
+        "mutations": false;
+        "agent_protocol": "mintmark.agent.v1" => label("agent protocol");
+        "peer_protocol": "mintmark.raft.v1" => label("peer protocol");
+        "cryptography": cryptographic_module(fips) => label("cryptography");
+        "fips": fips;
+        "daemons": has_daemons => text(if has_daemons { "" } else { "not in this build" }), optional_label("daemons");
+    })
 }
 
 /// Returns the name and version of the cryptographic module.

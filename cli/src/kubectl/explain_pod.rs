@@ -1,15 +1,16 @@
 //! `kubectl mintmark explain pod`: explains which identities a pod receives, or why it receives none.
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::explain::{ExplainSubject, explain as explain_subject};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::to_one_line;
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 
 use super::installation::DaemonPod;
 use super::objects::{Container, EventList, Pod, Volume};
 use super::program::Kubectl;
-use crate::command::explain::{self, ExplainSubject};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::to_one_line;
+use crate::command::explain;
 
 /// Annotation that names kubectl's default container.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -76,7 +77,7 @@ pub async fn run(
         pod: pod.metadata.name.clone(),
         container: container.name.clone(),
     });
-    let explained = explain::explain(&subject, context).await;
+    let explained = explain_subject(&subject, context).await;
     let obstacle = explain_missing_certificate(pod, kubectl).await;
     let obstacle = obstacle.or_else(|| find_obstacle(pod, container, agent));
     let explanation = match (explained, obstacle) {

@@ -1,8 +1,9 @@
 //! Discovers the pods created by the Helm chart.
 
+use mintmark_client::failure::{Exit, Failure};
+
 use super::objects::{Pod, PodList};
 use super::program::Kubectl;
-use crate::failure::{Exit, Failure};
 
 /// Label selector for all of the chart's pods.
 const SELECTOR: &str = "app.kubernetes.io/name=mintmark,app.kubernetes.io/component";

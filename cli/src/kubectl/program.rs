@@ -4,10 +4,9 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use clap::Args;
+use mintmark_client::failure::{Exit, Failure};
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
-
-use crate::failure::{Exit, Failure};
 
 /// Flags passed through to kubectl.
 #[derive(Debug, Clone, Default, Args)]

@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use super::identity::{ClientIdentity, parse_svid_files};
 use super::openid::{TokenError, request_tokens};
 use super::trust::load_or_fetch_trust;
-use super::{NamedContext, RemoteCluster, no_context_error};
+use super::{RemoteCluster, StoredContext, no_context_error};
 use crate::connect::send_request;
 use crate::context::ClientContext;
 use crate::failure::{Exit, Failure};
@@ -133,21 +133,21 @@ impl SessionKey {
 
 impl SignInSession {
     /// Reads a context's session, if there is one.
-    pub fn read(cluster: &NamedContext) -> Result<Option<Self>, Failure> {
+    pub fn read(cluster: &StoredContext) -> Result<Option<Self>, Failure> {
         cluster.contexts.read(&cluster.folder().join(FILE))
     }
 
-    pub fn write(&self, cluster: &NamedContext) -> Result<(), Failure> {
+    pub fn write(&self, cluster: &StoredContext) -> Result<(), Failure> {
         cluster.contexts.write(&cluster.folder(), FILE, self)
     }
 
     /// Deletes a context's session, returning true if it existed.
-    pub fn delete(cluster: &NamedContext, host: &Host) -> bool {
+    pub fn delete(cluster: &StoredContext, host: &Host) -> bool {
         host.disk.remove_file(&cluster.folder().join(FILE)).is_ok()
     }
 
     /// Returns the stored identity without renewing it.
-    pub fn identity(&self, cluster: &NamedContext) -> Result<ClientIdentity, Failure> {
+    pub fn identity(&self, cluster: &StoredContext) -> Result<ClientIdentity, Failure> {
         let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
             let what = "the session of this context cannot be used";
@@ -163,7 +163,7 @@ impl SignInSession {
     /// identity until that expires.
     pub async fn load_or_renew_identity(
         remote: &RemoteCluster,
-        cluster: &NamedContext,
+        cluster: &StoredContext,
         host: &Host,
     ) -> Result<Option<ClientIdentity>, Failure> {
         let Some(session) = Self::read(cluster)? else {
@@ -201,7 +201,7 @@ impl SignInSession {
 /// Renews the session, or uses the result of a concurrent renewal by another command.
 async fn renewed(
     remote: &RemoteCluster,
-    cluster: &NamedContext,
+    cluster: &StoredContext,
     waits: u32,
     host: &Host,
 ) -> Result<SignInSession, Failure> {
@@ -247,7 +247,7 @@ async fn next(
     identity: &ClientIdentity,
     renewal: &RefreshCredentials,
     remote: &RemoteCluster,
-    named: &NamedContext,
+    named: &StoredContext,
     host: &Host,
 ) -> Result<(IssuedSession, String), Failure> {
     let mut fields = vec![
@@ -406,8 +406,8 @@ mod tests {
         key.build_session(&issued, renewal).unwrap()
     }
 
-    fn named(host: &Host) -> NamedContext {
-        NamedContext {
+    fn named(host: &Host) -> StoredContext {
+        StoredContext {
             contexts: Contexts::in_config_dir(Path::new("/home"), Arc::clone(&host.disk)),
             name: ContextName::parse("prod").unwrap(),
             cluster: ClusterContext {

@@ -19,7 +19,7 @@ use mintmark_runtime::network::Address;
 use tonic::transport::Channel;
 
 use super::contexts::{ContextName, Contexts, SavedTrust};
-use super::{NamedContext, no_answer};
+use super::{StoredContext, no_answer};
 use crate::connect::channel_options;
 use crate::failover::StaggeredProbes;
 use crate::failure::{Exit, Failure};
@@ -119,12 +119,12 @@ pub struct CurrentTrust {
 
 /// Returns the authorities of a context's cluster, from the cache or from its servers.
 pub async fn load_or_fetch_trust(
-    named_cluster: &NamedContext,
+    named_cluster: &StoredContext,
     servers: &[Address],
     force_refresh: bool,
     host: &Host,
 ) -> Result<CurrentTrust, Failure> {
-    let NamedContext {
+    let StoredContext {
         contexts,
         name,
         cluster,
