@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, he
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::{pem, text};
+use mintmark_runtime::config::SYSTEMD_CREDENTIALS_DIRECTORY;
 use mintmark_runtime::dial::DialTarget;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
@@ -32,8 +33,6 @@ const ANSWER_MAX: usize = 64 * 1024;
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Number of response characters quoted in an error.
 const RESPONSE_EXCERPT_MAX: usize = 200;
-/// The directory in which systemd provides service credentials.
-pub const SYSTEMD_CREDENTIALS_DIRECTORY: &str = "/run/credentials";
 
 /// A receiver's URL and credential files.
 #[derive(Debug, Clone, PartialEq, Eq)]
