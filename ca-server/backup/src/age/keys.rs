@@ -1,20 +1,26 @@
 //! X25519 keys in the format of `age-keygen`.
 
+#![allow(
+    deprecated,
+    reason = "`age` prefers post-quantum recipients, which existing keys and older releases do not support"
+)]
+
 use std::fmt;
 use std::str::FromStr;
 
+use age::secrecy::ExposeSecret as _;
+use age::x25519;
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use bech32::{Bech32, Hrp};
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use super::{AgeError, FILE_KEY_BYTES, KEY_BYTES, derive};
-use crate::age::header::{Stanza, X25519_TYPE, open_file_key, seal_file_key};
+use super::error::AgeError;
 
 const RECIPIENT: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY: Hrp = Hrp::parse_unchecked("age-secret-key-");
-const WRAP_INFO: &[u8] = b"age-encryption.org/v1/X25519";
+const KEY_BYTES: usize = 32;
 
 /// An error parsing an age key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -36,83 +42,74 @@ pub enum AgeKeyError {
     NoKeyInFile,
 }
 
-fn decode(text: &str) -> Result<(Hrp, [u8; KEY_BYTES]), AgeKeyError> {
-    let (kind, bytes) = bech32::decode(text.trim()).map_err(|_| AgeKeyError::Malformed)?;
+/// Returns the kind and the bytes of a key, so that errors can name what was given instead.
+fn decode(text: &str) -> Result<(Hrp, Zeroizing<Vec<u8>>), AgeKeyError> {
+    let (kind, bytes) = bech32::decode(text).map_err(|_| AgeKeyError::Malformed)?;
     let bytes = Zeroizing::new(bytes);
-    let key = <[u8; KEY_BYTES]>::try_from(bytes.as_slice());
-    key.map(|key| (kind, key))
-        .map_err(|_| AgeKeyError::UnsupportedKeyType)
+    if bytes.len() != KEY_BYTES {
+        return Err(AgeKeyError::UnsupportedKeyType);
+    }
+    Ok((kind, bytes))
 }
 
 /// A public key that files can be encrypted to.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct AgeRecipient([u8; KEY_BYTES]);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgeRecipient(x25519::Recipient);
 
 impl FromStr for AgeRecipient {
     type Err = AgeKeyError;
     fn from_str(text: &str) -> Result<Self, AgeKeyError> {
+        let text = text.trim();
         match decode(text)? {
-            (kind, key) if kind == RECIPIENT => Ok(Self(key)),
             (kind, _) if kind == IDENTITY => Err(AgeKeyError::UnexpectedSecretKey),
-            _ => Err(AgeKeyError::UnsupportedKeyType),
+            (kind, _) if kind != RECIPIENT => Err(AgeKeyError::UnsupportedKeyType),
+            // `age` panics when it encrypts to such a key.
+            (_, key) if has_low_order(&key) => Err(AgeKeyError::Malformed),
+            _ => text
+                .to_ascii_lowercase()
+                .parse()
+                .map(Self)
+                .map_err(|_| AgeKeyError::Malformed),
         }
     }
 }
 
+/// Returns true if key agreement with this point gives zero, which it then does with every private key.
+fn has_low_order(point: &[u8]) -> bool {
+    let Ok(probe) = PrivateKey::from_private_key(&X25519, &[1; KEY_BYTES]) else {
+        return true;
+    };
+    agree(&probe, UnparsedPublicKey::new(&X25519, point), (), |_| {
+        Ok(())
+    })
+    .is_err()
+}
+
 impl fmt::Display for AgeRecipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        bech32::encode_lower_to_fmt::<Bech32, _>(f, RECIPIENT, &self.0).map_err(|_| fmt::Error)
+        fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl fmt::Debug for AgeRecipient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
-}
-
-impl AgeRecipient {
-    /// Wraps the file key for this recipient.
-    pub(super) fn wrap(
-        &self,
-        file_key: &[u8; FILE_KEY_BYTES],
-        entropy: &dyn Entropy,
-    ) -> Result<Stanza, AgeError> {
-        let seed = Zeroizing::new(draw_bytes::<KEY_BYTES>(entropy));
-        let ephemeral = PrivateKey::from_private_key(&X25519, seed.as_slice())
-            .map_err(|_| AgeError::CryptoFailure)?;
-        let share = public_half(&ephemeral)?;
-        let key = wrap_key(&ephemeral, &self.0, &share, &self.0)?;
-        Ok(Stanza::x25519(&share, &seal_file_key(&key, file_key)?))
-    }
+/// Starts a file for these recipients.
+pub(crate) fn encryptor(recipients: &[AgeRecipient]) -> Result<age::Encryptor, AgeError> {
+    let recipients = recipients.iter().map(|recipient| &recipient.0 as _);
+    age::Encryptor::with_recipients(recipients).map_err(|_| AgeError::CryptoFailure)
 }
 
 /// A secret key that decrypts files.
-pub struct AgeIdentity {
-    secret: Zeroizing<[u8; KEY_BYTES]>,
-    key: PrivateKey,
-    recipient: AgeRecipient,
-}
+pub struct AgeIdentity(pub(super) x25519::Identity);
 
 impl AgeIdentity {
-    /// Generates an identity.
+    /// Generates an identity. It is drawn from `entropy`, which is the FIPS module's generator in a FIPS build.
     ///
     /// # Errors
-    /// If the cryptographic library fails.
+    /// If the key cannot be encoded.
     pub fn generate(entropy: &dyn Entropy) -> Result<Self, AgeError> {
-        Self::new(draw_bytes(entropy))
-    }
-
-    fn new(secret: [u8; KEY_BYTES]) -> Result<Self, AgeError> {
-        let secret = Zeroizing::new(secret);
-        let key = PrivateKey::from_private_key(&X25519, secret.as_slice());
-        let key = key.map_err(|_| AgeError::CryptoFailure)?;
-        let recipient = AgeRecipient(public_half(&key)?);
-        Ok(Self {
-            secret,
-            key,
-            recipient,
-        })
+        let secret = Zeroizing::new(draw_bytes::<KEY_BYTES>(entropy));
+        let text = bech32::encode_upper::<Bech32>(IDENTITY, secret.as_slice());
+        let text = Zeroizing::new(text.map_err(|_| AgeError::CryptoFailure)?);
+        text.parse().map_err(|_| AgeError::CryptoFailure)
     }
 
     /// Parses an identity file, which has one key per line and may contain comments.
@@ -132,70 +129,33 @@ impl AgeIdentity {
     /// Returns the public key.
     #[must_use]
     pub fn recipient(&self) -> AgeRecipient {
-        self.recipient
+        AgeRecipient(self.0.to_public())
     }
 
     /// Encodes the secret key as text.
     #[must_use]
     pub fn to_secret_text(&self) -> Zeroizing<String> {
-        let text = bech32::encode_upper::<Bech32>(IDENTITY, self.secret.as_slice());
-        // Encoding 32 bytes cannot fail.
-        Zeroizing::new(text.unwrap_or_default())
-    }
-
-    /// Unwraps the file key if the stanza is for this identity.
-    pub(super) fn unwrap(
-        &self,
-        stanza: &Stanza,
-    ) -> Result<Option<Zeroizing<[u8; FILE_KEY_BYTES]>>, AgeError> {
-        if stanza.kind != X25519_TYPE {
-            return Ok(None);
-        }
-        let share = stanza.ephemeral_share()?;
-        // A low-order share does not produce a shared secret.
-        let Ok(key) = wrap_key(&self.key, &share, &share, &self.recipient.0) else {
-            return Err(AgeError::InvalidHeader("a key share cannot be used"));
-        };
-        open_file_key(&key, &stanza.body)
+        Zeroizing::new(self.0.to_string().expose_secret().to_owned())
     }
 }
 
 impl FromStr for AgeIdentity {
     type Err = AgeKeyError;
     fn from_str(text: &str) -> Result<Self, AgeKeyError> {
+        let text = text.trim();
         match decode(text)? {
-            (kind, key) if kind == IDENTITY => Self::new(key).map_err(|_| AgeKeyError::Malformed),
             (kind, _) if kind == RECIPIENT => Err(AgeKeyError::UnexpectedPublicKey),
-            _ => Err(AgeKeyError::UnsupportedKeyType),
+            (kind, _) if kind != IDENTITY => Err(AgeKeyError::UnsupportedKeyType),
+            _ => {
+                let text = Zeroizing::new(text.to_ascii_uppercase());
+                text.parse().map(Self).map_err(|_| AgeKeyError::Malformed)
+            }
         }
     }
 }
 
 impl fmt::Debug for AgeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Identity({})", self.recipient)
+        write!(f, "Identity({})", self.recipient())
     }
-}
-
-fn public_half(key: &PrivateKey) -> Result<[u8; KEY_BYTES], AgeError> {
-    let public = key
-        .compute_public_key()
-        .map_err(|_| AgeError::CryptoFailure)?;
-    public
-        .as_ref()
-        .try_into()
-        .map_err(|_| AgeError::CryptoFailure)
-}
-
-fn wrap_key(
-    own: &PrivateKey,
-    peer: &[u8; KEY_BYTES],
-    share: &[u8; KEY_BYTES],
-    recipient: &[u8; KEY_BYTES],
-) -> Result<Zeroizing<[u8; KEY_BYTES]>, AgeError> {
-    let salt = [share.as_slice(), recipient].concat();
-    let peer = UnparsedPublicKey::new(&X25519, peer);
-    agree(own, peer, AgeError::CryptoFailure, |secret| {
-        derive(secret, &salt, WRAP_INFO)
-    })
 }

@@ -3,23 +3,19 @@
 //! A file's work factor is checked before any key derivation.
 
 use std::io::Read as _;
+use std::iter;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use mintmark_identity::entropy::{Entropy, draw_bytes};
+use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::{pem, text};
-use scrypt::{Params, scrypt};
 use zeroize::Zeroizing;
 
-use super::header::{self, SCRYPT_TYPE, Stanza, open_file_key, seal_file_key};
-use super::{AgeError, Decryptor, Encryptor, FILE_KEY_BYTES, KEY_BYTES};
+use super::error::{AgeError, SCRYPT_WORK_FACTOR_MAX};
+use super::stream::{BoundedFile, VERSION_LINE};
 
-/// The scrypt work factor (log2) that `age` uses: 256 MiB of memory and about a second.
-const SCRYPT_WORK_FACTOR: u32 = 18;
-/// Maximum work factor accepted for decryption: 1 GiB of memory.
-pub const SCRYPT_WORK_FACTOR_MAX: u32 = 20;
-const SALT_BYTES: usize = 16;
-const WRAP_INFO: &[u8] = b"age-encryption.org/v1/scrypt";
+/// The scrypt work factor (log2) that the `age` tool uses: 256 MiB of memory and about a second. The crate's default
+/// depends on the machine's speed, and can exceed the limit for decryption.
+const SCRYPT_WORK_FACTOR: u8 = 18;
 const LABEL: &str = "AGE ENCRYPTED FILE";
 const BEGIN: &str = "-----BEGIN AGE ENCRYPTED FILE-----";
 const END: &str = "-----END AGE ENCRYPTED FILE-----";
@@ -27,7 +23,7 @@ const END: &str = "-----END AGE ENCRYPTED FILE-----";
 /// Returns true if `content` is an age file, binary or armored.
 #[must_use]
 pub fn is_encrypted(content: &[u8]) -> bool {
-    header::has_age_header(content)
+    content.starts_with(VERSION_LINE)
         || text::decode_text(content).is_ok_and(|text| is_armored(&text))
 }
 
@@ -39,31 +35,15 @@ fn is_armored(text: &str) -> bool {
 ///
 /// # Errors
 /// If the cryptographic library fails.
-pub fn encrypt(
-    content: &[u8],
-    passphrase: &str,
-    entropy: &dyn Entropy,
-) -> Result<String, AgeError> {
-    encrypt_with(content, passphrase, SCRYPT_WORK_FACTOR, entropy)
+pub fn encrypt(content: &[u8], passphrase: &str) -> Result<String, AgeError> {
+    encrypt_with(content, passphrase, SCRYPT_WORK_FACTOR)
 }
 
-fn encrypt_with(
-    content: &[u8],
-    passphrase: &str,
-    work: u32,
-    entropy: &dyn Entropy,
-) -> Result<String, AgeError> {
-    let file_key = Zeroizing::new(draw_bytes::<FILE_KEY_BYTES>(entropy));
-    let salt = draw_bytes::<SALT_BYTES>(entropy);
-    let key = wrap_key(passphrase, &salt, work)?;
-    let stanza = Stanza {
-        kind: SCRYPT_TYPE.to_owned(),
-        arguments: vec![STANDARD_NO_PAD.encode(salt), work.to_string()],
-        body: seal_file_key(&key, &file_key)?,
-    };
-    let mut encryptor = Encryptor::with_file_key(&file_key, &[stanza], entropy)?;
-    encryptor.push(content)?;
-    Ok(pem::encode(LABEL, &encryptor.finish()?))
+fn encrypt_with(content: &[u8], passphrase: &str, work: u8) -> Result<String, AgeError> {
+    let mut recipient = age::scrypt::Recipient::new(passphrase.into());
+    recipient.set_work_factor(work);
+    let file = age::encrypt(&recipient, content).map_err(|_| AgeError::CryptoFailure)?;
+    Ok(pem::encode(LABEL, &file))
 }
 
 /// Decrypts a binary or armored file.
@@ -72,64 +52,25 @@ fn encrypt_with(
 /// If the file is corrupt or encrypted to a key, or the passphrase is wrong.
 pub fn decrypt(content: &[u8], passphrase: &str) -> Result<Zeroizing<Vec<u8>>, AgeError> {
     let binary = match text::decode_text(content) {
-        Ok(text) if is_armored(&text) => Some(bare(&text)?),
+        Ok(text) if is_armored(&text) => Some(dearmor(&text)?),
         _ => None,
     };
-    let file = binary.as_deref().unwrap_or(content);
+    let file = BoundedFile::open(binary.as_deref().unwrap_or(content))?;
+    let work = file.work_factor().ok_or(AgeError::NeedsKey)?;
+    if work > u32::from(SCRYPT_WORK_FACTOR_MAX) {
+        return Err(AgeError::WorkFactorTooHigh(work));
+    }
+    let mut identity = age::scrypt::Identity::new(passphrase.into());
+    // The default limit depends on the machine's speed.
+    identity.set_max_work_factor(SCRYPT_WORK_FACTOR_MAX);
     let mut plain = Zeroizing::new(Vec::new());
-    let mut decryptor = Decryptor::with_key_finder(file, |stanzas| file_key(stanzas, passphrase))?;
-    decryptor.read_to_end(&mut plain)?;
+    file.decrypt(iter::once(&identity as _))?
+        .read_to_end(&mut plain)?;
     Ok(plain)
 }
 
-fn file_key(
-    stanzas: &[Stanza],
-    passphrase: &str,
-) -> Result<Zeroizing<[u8; FILE_KEY_BYTES]>, AgeError> {
-    // The scrypt stanza must be the only one, or another recipient could have forged the file without the passphrase.
-    let [stanza] = stanzas else {
-        return Err(AgeError::NeedsKey);
-    };
-    if stanza.kind != SCRYPT_TYPE {
-        return Err(AgeError::NeedsKey);
-    }
-    let malformed = AgeError::InvalidHeader("the part for its passphrase is malformed");
-    let [salt, work] = stanza.arguments.as_slice() else {
-        return Err(malformed);
-    };
-    let salt = STANDARD_NO_PAD.decode(salt).ok();
-    let salt = salt.and_then(|salt| <[u8; SALT_BYTES]>::try_from(salt).ok());
-    let work = work.parse::<u32>().ok().filter(|work| *work > 0);
-    let (Some(salt), Some(work)) = (salt, work) else {
-        return Err(malformed);
-    };
-    if work > SCRYPT_WORK_FACTOR_MAX {
-        return Err(AgeError::WorkFactorTooHigh(work));
-    }
-    let key = wrap_key(passphrase, &salt, work)?;
-    open_file_key(&key, &stanza.body)?.ok_or(AgeError::WrongPassphrase)
-}
-
-fn wrap_key(
-    passphrase: &str,
-    salt: &[u8; SALT_BYTES],
-    work: u32,
-) -> Result<Zeroizing<[u8; KEY_BYTES]>, AgeError> {
-    let work = u8::try_from(work).map_err(|_| AgeError::CryptoFailure)?;
-    let parameters = Params::new(work, 8, 1).map_err(|_| AgeError::CryptoFailure)?;
-    let salt = [WRAP_INFO, salt].concat();
-    let mut key = Zeroizing::new([0; KEY_BYTES]);
-    scrypt(
-        passphrase.as_bytes(),
-        &salt,
-        &parameters,
-        key.as_mut_slice(),
-    )
-    .map_err(|_| AgeError::CryptoFailure)?;
-    Ok(key)
-}
-
-fn bare(text: &str) -> Result<Vec<u8>, AgeError> {
+/// Removes the ASCII armor. Unlike the reader of `age`, it accepts text that an editor has indented or rewrapped.
+fn dearmor(text: &str) -> Result<Vec<u8>, AgeError> {
     let text = text.trim();
     let body = text
         .strip_prefix(BEGIN)
@@ -149,7 +90,7 @@ mod tests {
 
     use mintmark_identity::entropy::SeededEntropy;
 
-    use super::super::AgeIdentity;
+    use super::super::keys::{AgeIdentity, encryptor};
     use super::*;
 
     /// Output of `age-keygen | age -p -a`.
@@ -167,22 +108,16 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
     const ITS_RECIPIENT: &str = "age1xn0x9wshgn94jlzzjylcahjsu7t4geqtnzs7nz4j937mcgqvhd9sq8fqmm";
 
     /// A low work factor that keeps the tests fast.
-    const LIGHT: u32 = 4;
+    const LIGHT: u8 = 4;
 
-    fn file(work: u32) -> String {
-        encrypt_with(
-            b"AGE-SECRET-KEY-1",
-            "open sesame",
-            work,
-            &SeededEntropy::new(1),
-        )
-        .unwrap()
+    fn file(work: u8) -> String {
+        encrypt_with(b"AGE-SECRET-KEY-1", "open sesame", work).unwrap()
     }
 
     #[test]
     fn a_passphrase_opens_what_it_closed_however_the_file_was_saved() {
         let text = file(LIGHT);
-        let binary = bare(&text).unwrap();
+        let binary = dearmor(&text).unwrap();
         let saved = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         for file in [text.as_bytes(), &binary, saved.as_bytes()] {
             assert!(is_encrypted(file));
@@ -206,7 +141,7 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
 
     #[test]
     fn a_file_that_demands_too_much_work_is_refused_at_once() {
-        let file = bare(&file(LIGHT)).unwrap();
+        let file = dearmor(&file(LIGHT)).unwrap();
         let end = file.windows(3).position(|bytes| bytes == b" 4\n").unwrap();
         let (head, rest) = (file.get(..end).unwrap(), file.get(end + 2..).unwrap());
         for work in ["21", "63", "4000000000"] {
@@ -222,8 +157,8 @@ tXf81sdKvLQiWIswCsAlpjN94W7DtvZdi6J5U1z5
     #[test]
     fn a_file_for_a_key_is_no_file_for_a_passphrase() {
         let identity = AgeIdentity::generate(&SeededEntropy::new(1)).unwrap();
-        let encryptor = Encryptor::new(&[identity.recipient()], &SeededEntropy::new(2)).unwrap();
-        let file = encryptor.finish().unwrap();
+        let encryptor = encryptor(&[identity.recipient()]).unwrap();
+        let file = encryptor.wrap_output(Vec::new()).unwrap().finish().unwrap();
         assert!(matches!(
             decrypt(&file, "open sesame"),
             Err(AgeError::NeedsKey)

@@ -1,20 +1,16 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use std::io::Read as _;
+use std::io::{self, Read as _, Write as _};
 
 use mintmark_identity::entropy::SeededEntropy;
 
 use super::*;
 
 fn encrypt(content: &[u8], recipients: &[AgeRecipient]) -> Vec<u8> {
-    let mut encryptor = Encryptor::new(recipients, &SeededEntropy::new(7)).unwrap();
-    let mut file = Vec::new();
-    for piece in content.chunks(50_000) {
-        encryptor.push(piece).unwrap();
-        file.extend(encryptor.take_output());
-    }
-    file.extend(encryptor.finish().unwrap());
-    file
+    let encryptor = encryptor(recipients).unwrap();
+    let mut file = encryptor.wrap_output(Vec::new()).unwrap();
+    file.write_all(content).unwrap();
+    file.finish().unwrap()
 }
 
 fn decrypt(file: &[u8], identity: AgeIdentity) -> Result<Vec<u8>, AgeError> {
@@ -113,4 +109,66 @@ fn a_passphrase_and_other_files_are_named() {
             Err(AgeError::NotAgeFile)
         ));
     }
+}
+
+#[test]
+fn a_header_is_read_only_up_to_its_limit() {
+    for start in ["-> X25519 ", "-> X25519 AAAA\n\n--- "] {
+        let start = format!("age-encryption.org/v1\n{start}");
+        let endless = start.as_bytes().chain(io::repeat(b'A'));
+        let refused = Decryptor::new(endless, &[identity(1)]).err();
+        assert!(
+            matches!(refused, Some(AgeError::InvalidHeader(_))),
+            "{refused:?}"
+        );
+    }
+}
+
+#[test]
+fn decryption_streams_and_reports_where_the_damage_is() {
+    let mut file = encrypt(&vec![5; 1_000_000], &[identity(1).recipient()]);
+    file[500_000] ^= 1;
+    let mut unread = file.as_slice();
+    let mut decryptor = Decryptor::new(&mut unread, &[identity(1)]).unwrap();
+    let error = decryptor.read_to_end(&mut Vec::new()).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        AgeError::DamagedAfterBytes(7 * 65_536).to_string()
+    );
+    drop(decryptor);
+    assert!(unread.len() > 400_000);
+}
+
+#[test]
+fn a_recipient_of_low_order_is_refused() {
+    let prefix = bech32::Hrp::parse("age").unwrap();
+    let mut one = [0; 32];
+    one[0] = 1;
+    for point in [[0; 32], one] {
+        let text = bech32::encode::<bech32::Bech32>(prefix, &point).unwrap();
+        assert_eq!(text.parse::<AgeRecipient>(), Err(AgeKeyError::Malformed));
+    }
+}
+
+#[test]
+fn keys_are_accepted_in_either_case() {
+    let recipient = identity(1).recipient();
+    let secret = identity(1).to_secret_text().to_lowercase();
+    assert_eq!(
+        secret.parse::<AgeIdentity>().unwrap().recipient(),
+        recipient
+    );
+    assert_eq!(recipient.to_string().to_uppercase().parse(), Ok(recipient));
+}
+
+/// The files are the output of `backup keygen` and `backup create` of release 0.3, for a throwaway cluster.
+#[tokio::test]
+async fn a_backup_of_release_0_3_opens() {
+    let keys = AgeIdentity::parse_file(include_str!("../../testdata/0.3.key")).unwrap();
+    let file = include_bytes!("../../testdata/0.3.backup").as_slice();
+    let mut content = Decryptor::new(file, &keys).unwrap();
+    let examined = crate::restore::examine_backup(&mut content, None).await;
+    let backup = examined.unwrap().verified;
+    assert_eq!(backup.head.trust_domain, "gold.test");
+    assert!(backup.state.entry_count() > 0);
 }
