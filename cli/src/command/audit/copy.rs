@@ -1,26 +1,14 @@
-//! `audit copy`: mirrors the log as static files in the C2SP tlog-tiles layout.
-//!
-//! Tiles are verified before they are written, never change, and are written before the checkpoint that covers them. An
-//! interrupted run therefore leaves a valid older copy, which the next run extends.
+//! `audit copy`: mirrors the log as static files.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Args;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mintmark_consensus::store::erased::is_erased;
-use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC};
-use mintmark_tlog::note::NoteVerifier;
-use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle, encode_hashes, tiles_added};
-use serde::Serialize;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
+use mintmark_client::failure::Failure;
+use mintmark_verifier::copy::copy_log;
 
 use super::log_args::LogArgs;
-use super::log_source::{CHECKPOINT_PATH, ERASED_SUFFIX, LogFolder};
-use super::signed_log::{
-    LeafContents, MAX_CONCURRENT_FETCHES, SignedLog, tampered_log_error, verify_checkpoint,
-};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 #[derive(Debug, Args)]
 pub struct CopyArgs {
@@ -35,190 +23,20 @@ pub struct CopyArgs {
     log_args: LogArgs,
 }
 
-#[derive(Serialize)]
-struct CopySummary {
-    origin: String,
-    leaves: u64,
-    new_leaves: u64,
-    with_leaves: bool,
-    vkey: String,
-}
-
 pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
-    let folder = LogFolder {
-        disk: Arc::clone(&context.host.disk),
-        path: args.folder.clone(),
-    };
     let (source, verifier) = args.log_args.open_log(context).await?;
-    let mut log = SignedLog::open(&source, &verifier).await?;
-    let before = check_older(&folder, &log, &verifier).await?;
-    let copy = LogCopier {
-        with_leaves: args.leaves
-            || folder
-                .disk
-                .exists(&folder.path.join(LEAF_BUNDLES_DIR))
-                .unwrap_or(false),
-        folder,
-        context,
-    };
-    copy.write_tiles(&mut log).await?;
-    copy.write(CHECKPOINT_PATH, log.note.as_bytes())?;
-    let document = CopySummary {
-        origin: log.checkpoint.origin.clone(),
-        leaves: log.size(),
-        new_leaves: log.size().saturating_sub(before),
-        with_leaves: copy.with_leaves,
-        vkey: verifier.to_string(),
-    };
-    let with = if copy.with_leaves {
+    let copy = copy_log(&source, &verifier, &args.folder, args.leaves, context).await?;
+    let contents = if copy.with_leaves {
         "with the leaves"
     } else {
         "hashes only"
     };
-    let fields = [
-        ("log", document.origin.clone()),
-        (
-            "copied",
-            format!(
-                "{} leaves, {} of them new, {with}",
-                document.leaves, document.new_leaves
-            ),
-        ),
-        ("key", document.vkey.clone()),
-    ];
-    context.output.print_item(&document, &fields)
-}
-
-/// Directory of the leaf bundles.
-const LEAF_BUNDLES_DIR: &str = "tile/entries";
-
-/// Verifies that the log extends the copy already in the directory, and returns the size of that copy.
-async fn check_older(
-    folder: &LogFolder,
-    log: &SignedLog<'_>,
-    verifier: &NoteVerifier,
-) -> Result<u64, Failure> {
-    let Some(older) = folder.read(CHECKPOINT_PATH)? else {
-        return Ok(0);
-    };
-    let older = String::from_utf8_lossy(&older).into_owned();
-    let name = folder.path.display().to_string();
-    if older.lines().next() != Some(verifier.name()) {
-        let what = format!("{name} has a copy of another log");
-        return Err(Failure::new("MM-3530", Exit::Conflict, what)
-            .with_reason(format!(
-                "it is of {}, and this is {}",
-                older.lines().next().unwrap_or_default(),
-                verifier.name()
-            ))
-            .with_next_step(
-                "copy this one to a folder of its own; after a restore, a cluster writes a new log",
-            ));
-    }
-    let older = verify_checkpoint(&older, verifier, &name)?;
-    log.check_extends(&older).await?;
-    Ok(older.size)
-}
-
-struct LogCopier<'a> {
-    folder: LogFolder,
-    context: &'a Context,
-    with_leaves: bool,
-}
-
-impl LogCopier<'_> {
-    /// Writes the missing tiles.
-    async fn write_tiles(&self, log: &mut SignedLog<'_>) -> Result<(), Failure> {
-        let size = log.size();
-        let absent: Vec<TileId> = tiles_added(0, size)
-            .filter(|id| id.level != TileLevel::Entries || self.with_leaves)
-            .filter(|id| !self.has(*id))
-            .collect();
-        let mut lowest: Vec<u64> = absent
-            .iter()
-            .filter(|id| matches!(id.level, TileLevel::Entries | TileLevel::Hashes(0)))
-            .map(|id| id.index)
-            .collect();
-        lowest.sort_unstable();
-        lowest.dedup();
-        let wanted = match self.with_leaves {
-            true => LeafContents::IfAvailable,
-            false => LeafContents::Omitted,
-        };
-        if let Some(last) = log.tile_count().checked_sub(1)
-            && self.with_leaves
-            && !log.has_leaves(last).await?
-        {
-            let what = "the leaves are not shown there";
-            let next = "copy the hashes only, without --leaves";
-            return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
-        }
-        let mut not_shown = Vec::new();
-        log.read(lowest, wanted, |stretch| {
-            let id = TileId {
-                level: TileLevel::Hashes(0),
-                index: stretch.tile_index,
-                width: stretch.hashes.len() as u16,
-            };
-            let level = TileLevel::Entries;
-            let name = TileId { level, ..id }.to_string();
-            match &stretch.leaves {
-                // Other clients hash every leaf, so they cannot use a bundle that contains an erased one.
-                Some(leaves) if !leaves.iter().any(|leaf| is_erased(leaf)) => {
-                    let bundle =
-                        encode_bundle(leaves).map_err(|e| tampered_log_error(e.to_string()))?;
-                    self.write(&name, &bundle)?;
-                }
-                Some(_) => self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?,
-                None if self.with_leaves => not_shown.push(stretch.tile_index),
-                None => {}
-            }
-            self.write(&id.to_string(), &encode_hashes(stretch.hashes))
-        })
-        .await?;
-        for id in absent {
-            if let TileLevel::Hashes(level @ 1..) = id.level {
-                let tile = log.tile(level, id.index).await?;
-                self.write(&id.to_string(), &encode_hashes(tile))?;
-            }
-        }
-        let log = &*log;
-        let asked = stream::iter(not_shown).map(|tile_index| async move {
-            let is_erased = log.is_marked_erased(tile_index).await;
-            is_erased.map(|is_erased| (log.entry_tile_id(tile_index).to_string(), is_erased))
-        });
-        let mut asked = asked.buffered(MAX_CONCURRENT_FETCHES);
-        while let Some((name, is_erased)) = asked.try_next().await? {
-            if !is_erased {
-                let what = format!("{name} is missing there, but not marked as erased");
-                let next = "run the command again later; it copies only what is missing. To copy just the hashes, omit --leaves";
-                return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
-            }
-            self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?;
-        }
-        Ok(())
-    }
-
-    fn has(&self, id: TileId) -> bool {
-        let path = self.folder.path.join(id.to_string());
-        let erased = self.folder.path.join(format!("{id}{ERASED_SUFFIX}"));
-        let exists = |path: &PathBuf| self.folder.disk.exists(path).unwrap_or(false);
-        exists(&path) || exists(&erased)
-    }
-
-    fn write(&self, name: &str, content: &[u8]) -> Result<(), Failure> {
-        let path = self.folder.path.join(name);
-        // Keep a copy with leaves private: the directory's owner decides who may read them.
-        let mode = if self.with_leaves {
-            MODE_DIRECTORY
-        } else {
-            MODE_PARENT_DIRECTORY
-        };
-        self.context.make_directory(&self.folder.path, mode)?;
-        if let Some(parent) = path.parent() {
-            self.context.make_directory(parent, MODE_PARENT_DIRECTORY)?;
-        }
-        self.context
-            .write_with_owner(None, &path, content, MODE_PUBLIC)
-    }
+    context.output.print_record(&record! {
+        "origin": copy.origin => label("log");
+        "leaves": copy.leaves;
+        "new_leaves": copy.new_leaves;
+        "with_leaves": copy.with_leaves;
+        _: format!("{} leaves, {} of them new, {contents}", copy.leaves, copy.new_leaves) => label("copied");
+        "vkey": verifier.to_string() => label("key");
+    })
 }

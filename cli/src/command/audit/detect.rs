@@ -1,21 +1,23 @@
 //! `audit detect`: runs detection rules over the log or a copy of it in a file.
 //!
-//! It uses the same rules and detector as the servers (`mintmark_audit::detection`).
+//! It uses the same rules and detector as the servers (`mintmark_events::detection`).
 
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
-use ca_server::app::detection::read_rules;
 use clap::Args;
-use mintmark_audit::detection::event::LeafEvent;
-use mintmark_audit::detection::rule::{DetectionRule, parse_rules};
-use mintmark_audit::detection::{Finding, SuspiciousActivityDetector};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_events::detection::builtin::read_rules;
+use mintmark_events::detection::event::LeafEvent;
+use mintmark_events::detection::rule::{DetectionRule, parse_rules};
+use mintmark_events::detection::{Finding, SuspiciousActivityDetector};
+use mintmark_verifier::search::read_leaves_between;
 use serde_json::Value;
-
-use super::search::{DateOrAge, read_leaves_between};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note};
 
 #[derive(Debug, Args)]
 pub struct DetectArgs {
@@ -39,14 +41,17 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
         None => {
             let now = context.now();
             let since = args.since.resolve(now);
-            read_leaves_between(since..now, context, |leaf| {
+            let channel = context.args.connect_server(&context.host).await?;
+            read_leaves_between(since..now, &channel, |leaf| {
                 found.extend(detector.observe(&LeafEvent::from(leaf)));
                 Ok(())
             })
             .await?;
         }
     }
-    context.output.print_list(&found, "findings")?;
+    context
+        .output
+        .print_records(found.iter().map(describe), "findings")?;
     let is_severe = |one: &&Finding| matches!(one.level, "high" | "critical");
     let severe = found.iter().filter(is_severe).count();
     if severe == 0 {
@@ -103,19 +108,14 @@ fn observe_file(
     Ok(())
 }
 
-impl TableRow for Finding {
-    fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["RULE", "LEVEL", "TIME", "LEAF", "ABOUT", "TITLE"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.rule.clone(),
-            self.level.to_owned(),
-            self.time.clone(),
-            self.leaf.to_string(),
-            self.party.clone(),
-            self.title.clone(),
-        ]
+fn describe(finding: &Finding) -> Record {
+    record! {
+        _: finding => flatten;
+        _: finding.rule => column("RULE");
+        _: finding.level => column("LEVEL");
+        _: finding.time => column("TIME");
+        _: finding.leaf => column("LEAF");
+        _: finding.party => column("ABOUT");
+        _: finding.title => column("TITLE");
     }
 }

@@ -1,30 +1,14 @@
 //! Prints audit events, either as one human-readable line or as the document that servers write to their log copies.
 
-use mintmark_audit::document::{LeafDocument, decode_leaf_at};
-use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
+use mintmark_cli_common::output::Output;
+use mintmark_client::failure::Failure;
+use mintmark_events::document::LeafDocument;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use prost::Message as _;
-
-use crate::failure::{Exit, Failure};
-use crate::output::Output;
+use mintmark_state::erased::LOST_LEAF_ACTION;
 
 /// Number of characters shown of a serial number or hash.
 const SHORT_HEX_CHARS: usize = 16;
-
-/// Decodes the leaf at `index`, rejecting one that claims a different index.
-pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
-    decode_leaf_at(index, bytes).map_err(|e| {
-        let what = format!("leaf {index} cannot be read");
-        Failure::new("MM-3502", Exit::Unhealthy, what).with_cause(&e)
-    })
-}
-
-/// Decodes a search result, accepting the index that it claims.
-pub fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
-    let claimed = wire::Leaf::decode(bytes).unwrap_or_default();
-    read_leaf_at(claimed.index, bytes)
-}
 
 pub fn print_leaf(leaf: wire::Leaf, output: Output) -> Result<(), Failure> {
     let line = line(&leaf);
@@ -120,19 +104,6 @@ fn selectors(entry: &wire::EntryChange) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_leaf_at_another_place_is_refused() {
-        let leaf = wire::Leaf {
-            version: 1,
-            index: 7,
-            ..Default::default()
-        };
-        let bytes = leaf.encode_to_vec();
-        assert_eq!(read_leaf_at(7, &bytes).unwrap(), leaf);
-        let refused = read_leaf_at(8, &bytes).unwrap_err().to_string();
-        assert!(refused.contains("leaf 7"), "{refused}");
-    }
 
     #[test]
     fn a_line_says_what_when_and_by_whom() {

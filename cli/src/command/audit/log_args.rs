@@ -5,14 +5,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
+use mintmark_cli_common::certificates::read_certificates;
+use mintmark_cli_common::context::Context;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_tlog::note::NoteVerifier;
-
-use super::log_source::LogSource;
-use crate::connect::send_request;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use mintmark_verifier::log_key::{fetch_verifier_key, parse_verifier_key};
+use mintmark_verifier::log_source::LogSource;
+use mintmark_verifier::server::{Client, audit_client};
 
 /// Flags of commands that read an audit log, by default the cluster's.
 #[derive(Debug, Default, Args)]
@@ -43,6 +43,16 @@ impl LogKeyArgs {
         self.vkey.as_deref().map(parse_verifier_key).transpose()
     }
 
+    /// Opens a copy of the log in a directory or at a URL.
+    pub fn open_copy(&self, url_or_path: &str, context: &Context) -> Result<LogSource, Failure> {
+        let ca_file = self
+            .ca
+            .as_deref()
+            .filter(|_| url_or_path.starts_with("https://"));
+        let roots = ca_file.map(|file| read_certificates(file, context));
+        LogSource::open(url_or_path, roots.transpose()?, &context.host)
+    }
+
     /// Parses `--vkey`, for cases with no other trusted source for the key.
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
@@ -54,25 +64,7 @@ impl LogKeyArgs {
     }
 }
 
-pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
-    NoteVerifier::parse(vkey.trim()).map_err(|e| {
-        Failure::new("MM-3503", Exit::Usage, "the key of the log cannot be read").with_cause(&e)
-    })
-}
-
 impl LogArgs {
-    /// Selects the cluster's log, as served by its server.
-    pub fn for_server_log() -> Self {
-        Self {
-            source: None,
-            key: LogKeyArgs {
-                vkey: None,
-                ca: None,
-            },
-            consistency: ConsistencyArgs::default(),
-        }
-    }
-
     pub fn is_server_log(&self) -> bool {
         self.source.is_none()
     }
@@ -81,20 +73,23 @@ impl LogArgs {
     pub async fn open_log(&self, context: &Context) -> Result<(LogSource, NoteVerifier), Failure> {
         let given = self.key.verifier()?;
         if let Some(place) = &self.source {
-            let source = LogSource::open(place, self.key.ca.as_deref(), context)?;
+            let source = self.key.open_copy(place, context)?;
             return Ok((source, self.key.required_verifier()?));
         }
-        let mut client = super::connect(context).await?;
+        let mut client = connect(context).await?;
         let verifier = match given {
             Some(verifier) => verifier,
-            None => {
-                let info = client.get_log_info(GetLogInfoRequest {});
-                parse_verifier_key(&send_request("read the log", info).await?.vkey)?
-            }
+            None => fetch_verifier_key(&mut client).await?,
         };
         Ok((
             LogSource::Server(client, self.consistency.consistency),
             verifier,
         ))
     }
+}
+
+/// Connects to a server's audit service.
+pub async fn connect(context: &Context) -> Result<Client, Failure> {
+    let channel = context.args.connect_server(&context.host).await?;
+    Ok(audit_client(&channel))
 }

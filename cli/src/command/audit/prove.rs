@@ -1,34 +1,19 @@
-//! `audit prove`: produces an inclusion proof for an SVID.
-//!
-//! The proof is verified before it is printed, in the same way as its recipient will (`offline`). It includes the leaf,
-//! so verification needs only the log's public key.
+//! `audit prove`: prints an inclusion proof for an SVID.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mintmark_consensus::store::erased::{is_erased, is_lost_leaf_placeholder};
-use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_tlog::leaf_hash;
-use mintmark_tlog::note::NoteVerifier;
-use mintmark_tlog::offline::OfflineProof;
-use mintmark_tlog::tile::TILE_WIDTH;
+use mintmark_cli_common::certificates::parse_certificates;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
+use mintmark_verifier::logged_svid::LoggedSvid;
+use mintmark_verifier::prove::prove_svid;
 
-use super::leaf;
-use super::leaf_time::first_leaf_since;
 use super::log_args::LogArgs;
-use super::logged_svid::LoggedSvid;
-use super::signed_log::{LeafContents, SignedLog, tampered_log_error};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
-/// How far an SVID's leaf can precede its `not before` time. Clock skew between servers is smaller than this.
-const SKEW_MAX: Duration = Duration::from_secs(60);
-/// How many times to poll for the next checkpoint, which will include a newly issued SVID.
-const TRIES: u32 = 40;
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
+/// The start of every JWT: `{"` in base64.
+const JWT_PREFIX: &[u8] = b"eyJ";
 
 #[derive(Debug, Args)]
 pub struct ProveArgs {
@@ -40,85 +25,9 @@ pub struct ProveArgs {
 }
 
 pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
-    let svid = LoggedSvid::from_file(&args.svid, context)?;
+    let svid = read_svid(&args.svid, context)?;
     let (source, verifier) = args.log_args.open_log(context).await?;
-    let is_new = context.now().since(svid.valid_from) < RECENT_SVID_AGE;
-    let (mut searched, mut textless) = (0, ErasedLeaves::default());
-    for _ in 0..if is_new { TRIES } else { 1 } {
-        let mut log = SignedLog::open(&source, &verifier).await?;
-        if let Some((index, leaf)) = find(&mut log, &svid, searched, &mut textless).await? {
-            let proof = OfflineProof {
-                extra: leaf,
-                index,
-                hashes: log.prove_inclusion(index).await?,
-                checkpoint: log.note.clone(),
-            };
-            return show(&proof, &verifier, context);
-        }
-        searched = log.size();
-        if is_new {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-    if textless.count > 0 {
-        let file = args.svid.display();
-        let what = format!("cannot tell whether {file} is in the log");
-        return Err(Failure::new("MM-3504", Exit::NotFound, what)
-            .with_reason(format!(
-                "{} leaves from the time when it was issued have been erased or lost; only their hashes are left",
-                textless.count
-            ))
-            .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
-    }
-    let what = format!("{} is not in the log", args.svid.display());
-    let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
-        "none of the {searched} leaves of {} says that it was issued",
-        verifier.name()
-    ));
-    Err(match is_new {
-        true => failure.with_next_step("it was issued just now: try again in a minute"),
-        false => failure,
-    })
-}
-
-/// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
-/// necessary.
-pub async fn prove_leaf(
-    index: u64,
-    context: &Context,
-) -> Result<(OfflineProof, NoteVerifier), Failure> {
-    let (source, verifier) = LogArgs::for_server_log().open_log(context).await?;
-    for _ in 0..TRIES {
-        let mut log = SignedLog::open(&source, &verifier).await?;
-        let mut found = None;
-        if index < log.size() {
-            log.read([index / TILE_WIDTH], LeafContents::Required, |tile| {
-                let mut leaves = tile.leaves();
-                found = leaves
-                    .find(|(at, _)| *at == index)
-                    .map(|(_, leaf)| leaf.to_vec());
-                Ok(())
-            })
-            .await?;
-        }
-        if let Some(leaf) = found {
-            let proof = OfflineProof {
-                extra: leaf,
-                index,
-                hashes: log.prove_inclusion(index).await?,
-                checkpoint: log.note.clone(),
-            };
-            return Ok((proof, verifier));
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-    let what = format!("no checkpoint of the log has leaf {index} yet");
-    Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
-}
-
-fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Result<(), Failure> {
-    let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
-    verified.map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
+    let proof = prove_svid(&source, &verifier, &svid, context.now()).await?;
     context.output.print_raw(&proof.to_string())?;
     print_note(&format!(
         "Whoever has this proof can check it with the public key of the log: mintmark audit verify FILE --vkey '{verifier}'"
@@ -126,123 +35,13 @@ fn show(proof: &OfflineProof, verifier: &NoteVerifier, context: &Context) -> Res
     Ok(())
 }
 
-/// Erased leaves that could have recorded the SVID.
-#[derive(Debug, Default)]
-struct ErasedLeaves {
-    count: u64,
-    /// Number of lost leaves since the last leaf with its own timestamp. They carry the time of the preceding leaf.
-    lost: u64,
-}
-
-impl ErasedLeaves {
-    fn see(&mut self, bytes: &[u8], leaf: &Leaf, svid: &LoggedSvid) {
-        if is_lost_leaf_placeholder(bytes) {
-            self.lost = self
-                .lost
-                .saturating_add(u64::from(!svid.was_issued_long_before(leaf)));
-            return;
-        }
-        if svid.was_issued_long_after(leaf) {
-            self.lost = 0;
-        }
-        self.end_run();
-        if is_erased(bytes) && svid.matches_issuance_time(leaf) {
-            self.count = self.count.saturating_add(1);
-        }
+/// Reads a JWT or the first certificate of a chain.
+pub fn read_svid(file: &Path, context: &Context) -> Result<LoggedSvid, Failure> {
+    let content = context.read(file)?;
+    if content.starts_with(JWT_PREFIX) {
+        return LoggedSvid::from_jwt(file, String::from_utf8_lossy(&content).trim());
     }
-
-    fn end_run(&mut self) {
-        let lost = std::mem::take(&mut self.lost);
-        self.count = self.count.saturating_add(lost);
-    }
-}
-
-/// Finds the leaf that records an SVID's issuance, and its index. Skips leaves before `searched`.
-async fn find(
-    log: &mut SignedLog<'_>,
-    svid: &LoggedSvid,
-    searched: u64,
-    textless: &mut ErasedLeaves,
-) -> Result<Option<(u64, Vec<u8>)>, Failure> {
-    let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
-    let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
-    let likely = (likely / TILE_WIDTH).clamp(begin, end);
-    // A clock may have been wrong, so search the unlikely range too, but last.
-    for tiles in [likely..end, begin..likely] {
-        let mut found = None;
-        for number in tiles {
-            log.read([number], LeafContents::Required, |stretch| {
-                for (index, bytes) in stretch.leaves() {
-                    let leaf = leaf::read_leaf_at(index, bytes)?;
-                    if svid.is_recorded_in(&leaf) {
-                        found = Some((index, bytes.to_vec()));
-                    }
-                    textless.see(bytes, &leaf, svid);
-                }
-                Ok(())
-            })
-            .await?;
-            if found.is_some() {
-                return Ok(found);
-            }
-        }
-        textless.end_run();
-    }
-    Ok(None)
-}
-
-#[cfg(test)]
-mod tests {
-    use mintmark_consensus::store::erased::{erase_leaf_content, lost_leaf_placeholder};
-    use mintmark_identity::clock::Timestamp;
-    use prost::Message as _;
-
-    use super::*;
-
-    /// A leaf of this second, and what is left of it once it is erased.
-    fn issued(second: i64) -> [Vec<u8>; 2] {
-        let leaf = Leaf {
-            version: 1,
-            time_ms: second * 1000,
-            action: "x509.issue".to_owned(),
-            ..Leaf::default()
-        };
-        let whole = leaf.encode_to_vec();
-        [erase_leaf_content(&whole).unwrap(), whole]
-    }
-
-    #[test]
-    fn leaves_without_text_count_if_the_svid_may_be_in_them() {
-        let svid = LoggedSvid {
-            svid_hash: vec![1],
-            valid_from: Timestamp::from_unix_secs(10_000),
-        };
-        let [long_ago, early, then, late] = [1_000, 5_000, 10_010, 20_000].map(issued);
-        let lost_at = |second: i64| lost_leaf_placeholder(0, second * 1000, [2; 32]);
-        for (case, leaves, expected) in [
-            ("with text", vec![&then[1], &late[1]], 0),
-            ("erased", vec![&early[0], &then[0], &late[0]], 1),
-            // Its time is only that of the leaf before it.
-            (
-                "lost between",
-                vec![&early[1], &lost_at(5_000), &late[1]],
-                1,
-            ),
-            (
-                "lost long ago",
-                vec![&long_ago[1], &lost_at(1_000), &early[1]],
-                0,
-            ),
-            ("lost before", vec![&early[1], &lost_at(5_000), &then[1]], 1),
-            ("lost at the end", vec![&long_ago[1], &lost_at(1_000)], 1),
-            ("lost after", vec![&late[1], &lost_at(20_000)], 0),
-        ] {
-            let mut textless = ErasedLeaves::default();
-            for bytes in leaves {
-                textless.see(bytes, &Leaf::decode(&**bytes).unwrap(), &svid);
-            }
-            textless.end_run();
-            assert_eq!(textless.count, expected, "{case}");
-        }
-    }
+    let chain = parse_certificates(file, content)?;
+    let leaf: &[u8] = chain.first().map_or(&[], |der| der.as_ref());
+    LoggedSvid::from_certificate(file, leaf)
 }

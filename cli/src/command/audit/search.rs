@@ -1,60 +1,18 @@
 //! `audit list`: searches the audit log.
-//!
-//! Searches use the server's index. If the server is too old to have one or is still building it, the command scans its
-//! leaves and returns the same results.
 
-use std::ops::Range;
-
-use ca_server::code;
-use ca_server::config::sinks::is_action_pattern;
 use clap::Args;
-use mintmark_audit::search::trim_serial;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
+use mintmark_events::action::is_action_pattern;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_runtime::config::DurationText;
-use tonic::Code;
+use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves_with_notice};
+use mintmark_verifier::server::Client;
 
-use super::{Client, leaf};
-use crate::command::entry::field_formats::ExpiryTime;
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::print_note;
-
-mod full_scan;
-
-/// Actions that are administrative changes rather than routine activity.
-pub const CHANGE_ACTIONS: [&str; 29] = [
-    "entry.*",
-    "agent.*",
-    "token.*",
-    "grant.*",
-    "governance.*",
-    "operator.*",
-    "key.*",
-    "settings.*",
-    "witnesses.*",
-    "server.*",
-    "authority.*",
-    "replacement.*",
-    "trust-domain-key.*",
-    "cluster.*",
-    "backup.*",
-    "request.*",
-    "approvals.*",
-    "authenticator.*",
-    "policy.*",
-    "federation.*",
-    "issuer.*",
-    "delegation.*",
-    "secret.create",
-    "secret.rotate",
-    "secret.update",
-    "secret.delete",
-    "secret.allow",
-    "secret.withdraw",
-    "incident.*",
-];
+use super::leaf;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
@@ -106,58 +64,14 @@ fn action(text: &str) -> Result<String, String> {
 }
 
 /// A serial number without leading zeros.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct Serial(Vec<u8>);
 
 impl Serial {
-    /// Accepts `0A:1B`, `0x0a1b` and `serial=A1B`.
-    fn parse(text: &str) -> Result<Self, String> {
-        let text = text.trim().to_ascii_lowercase();
-        let text = text.strip_prefix("serial=").unwrap_or(&text);
-        let text = text.strip_prefix("0x").unwrap_or(text);
-        let digits: String = text.chars().filter(|c| !matches!(c, ':' | ' ')).collect();
-        let even = if digits.len().is_multiple_of(2) {
-            ""
-        } else {
-            "0"
-        };
-        match hex::decode(format!("{even}{digits}")) {
-            Ok(bytes) if !trim_serial(&bytes).is_empty() => Ok(Self(trim_serial(&bytes).to_vec())),
-            _ => Err("write a serial number in hexadecimal".to_owned()),
-        }
-    }
-}
-
-/// Returns the bytes of a serial number, or `None` if the text is not one.
-pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
-    Serial::parse(text).ok().map(|serial| serial.0)
-}
-
-/// A relative or absolute point in time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DateOrAge {
-    Ago(std::time::Duration),
-    At(Timestamp),
-}
-
-impl DateOrAge {
-    pub fn resolve(self, now: Timestamp) -> Timestamp {
-        match self {
-            Self::Ago(duration) => now.saturating_sub(duration),
-            Self::At(time) => time,
-        }
-    }
-}
-
-impl std::str::FromStr for DateOrAge {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Ok(duration) = text.parse::<DurationText>() {
-            return Ok(Self::Ago(duration.0));
-        }
-        let ExpiryTime(seconds) = text.parse().map_err(|e| format!("{e}, or 24h"))?;
-        Ok(Self::At(Timestamp::from_unix_secs(seconds)))
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        parse_serial(text)
+            .map(Self)
+            .ok_or("write a serial number in hexadecimal")
     }
 }
 
@@ -201,7 +115,14 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
         }
         leaf::print_leaf(leaf, context.output)
     };
-    search_leaves(client, query, args.consistency.consistency, print).await?;
+    search_leaves_with_notice(
+        client,
+        query,
+        args.consistency.consistency,
+        note_full_scan,
+        print,
+    )
+    .await?;
     for leaf in latest.into_iter().rev() {
         leaf::print_leaf(leaf, context.output)?;
     }
@@ -211,93 +132,6 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     Ok(())
 }
 
-/// Calls `on_leaf` for each leaf in a period that is visible to the caller, including erased leaves.
-pub async fn read_leaves_between(
-    time_range: Range<Timestamp>,
-    context: &Context,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let query = wire::SearchRequest {
-        since_ms: time_range.start.unix_millis(),
-        until_ms: time_range.end.unix_millis(),
-        ..wire::SearchRequest::default()
-    };
-    let client = super::connect(context).await?;
-    full_scan::scan_leaves_quietly(client, query, Consistency::default(), on_leaf).await
-}
-
-/// Calls `on_leaf` for each matching leaf.
-pub async fn search_leaves(
-    mut client: Client,
-    query: wire::SearchRequest,
-    consistency: Consistency,
-    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let failed = |status: tonic::Status| {
-        consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
-    };
-    let begun = async {
-        let mut stream = client
-            .search(consistency.to_request(query.clone()))
-            .await?
-            .into_inner();
-        let first = stream.message().await?;
-        Ok((stream, first))
-    };
-    let (mut stream, mut next) = match begun.await {
-        Ok(begun) => begun,
-        Err(status) if lacks_index(&status) => {
-            return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
-        }
-        Err(status) => return Err(failed(status)),
-    };
-    while let Some(message) = next {
-        for bytes in &message.leaves {
-            on_leaf(leaf::decode_search_result(bytes)?)?;
-        }
-        next = stream.message().await.map_err(failed)?;
-    }
-    Ok(())
-}
-
-/// Older servers have no index, and a new server may still be building it.
-fn lacks_index(status: &tonic::Status) -> bool {
-    let is_making_it = status.message().contains(&code::NOT_READY.to_string());
-    status.code() == Code::Unimplemented || status.code() == Code::Unavailable && is_making_it
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn a_serial_number_is_read_as_other_programs_print_it() {
-        let wanted = Serial(vec![0x0a, 0x1b, 0x2c]);
-        for text in [
-            "0a1b2c",
-            "0A:1B:2C",
-            "0x0a1b2c",
-            "serial=0A1B2C",
-            "a1b2c",
-            "000a1b2c",
-        ] {
-            assert_eq!(Serial::parse(text).unwrap(), wanted, "{text}");
-        }
-        for text in ["", "no", "0x", "00", "12 34 g"] {
-            assert!(Serial::parse(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_time_is_a_point_or_how_long_ago() {
-        assert_eq!(
-            "24h".parse(),
-            Ok(DateOrAge::Ago(Duration::from_secs(86_400)))
-        );
-        let newyear = Timestamp::from_unix_secs(1_798_761_600);
-        assert_eq!("2027-01-01".parse(), Ok(DateOrAge::At(newyear)));
-        assert!("yesterday".parse::<DateOrAge>().is_err());
-    }
+pub fn note_full_scan() {
+    print_note("this server has no search index yet, so all its leaves are read");
 }

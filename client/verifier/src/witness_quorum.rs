@@ -2,29 +2,18 @@
 //!
 //! The policy (`mintmark_tlog::witness_policy`) always comes from the user, never from the log.
 
-use std::path::PathBuf;
+use std::path::Path;
 
-use clap::Args;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_tlog::note::{NoteVerifier, SignedNote};
 use mintmark_tlog::witness_policy::WitnessPolicy;
 use serde::Serialize;
 
-use super::signed_log::tampered_log_error;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::signed_log::tampered_log_error;
 
-/// Flags for verifying witness cosignatures.
-#[derive(Debug, Args)]
-pub struct WitnessPolicyArgs {
-    /// C2SP tlog-policy file specifying which witnesses must have cosigned the checkpoint. If it names exactly one log,
-    /// --vkey can be omitted.
-    #[arg(long, value_name = "FILE")]
-    policy: Option<PathBuf>,
-}
-
-/// The cosignatures that a checkpoint needs in addition to the log's signature.
-#[derive(Debug)]
+/// The cosignatures that a checkpoint needs in addition to the log's signature. By default, none.
+#[derive(Debug, Default)]
 pub struct WitnessQuorum(Option<WitnessPolicy>);
 
 /// The output form of a cosigning witness.
@@ -34,21 +23,16 @@ pub struct Cosigner {
     cosigned_at: String,
 }
 
-impl WitnessPolicyArgs {
-    /// Loads the policy file, if one was given.
-    pub fn quorum(&self, context: &Context) -> Result<WitnessQuorum, Failure> {
-        let Some(path) = &self.policy else {
-            return Ok(WitnessQuorum(None));
-        };
-        let policy = WitnessPolicy::parse(&context.read(path)?).map_err(|error| {
+impl WitnessQuorum {
+    /// Parses the content of a policy file.
+    pub fn parse(path: &Path, content: &[u8]) -> Result<Self, Failure> {
+        let policy = WitnessPolicy::parse(content).map_err(|error| {
             let what = format!("{} is not a policy", path.display());
             Failure::new("MM-3565", Exit::Usage, what).with_cause(&error)
         })?;
-        Ok(WitnessQuorum(Some(policy)))
+        Ok(Self(Some(policy)))
     }
-}
 
-impl WitnessQuorum {
     /// Returns the log's key if the policy names exactly one log.
     pub fn log_key(&self) -> Option<&NoteVerifier> {
         match self.0.as_ref()?.logs() {
@@ -96,12 +80,8 @@ impl WitnessQuorum {
     }
 }
 
-/// Formats the cosigners as an output field, if cosignatures were checked.
-pub fn cosigner_field(cosigners: Option<&[Cosigner]>) -> Option<(&'static str, String)> {
-    Some(("cosigned by", format_cosigners(cosigners?)))
-}
-
-fn format_cosigners(cosigners: &[Cosigner]) -> String {
+/// Lists the cosigners, one per line.
+pub fn format_cosigners(cosigners: &[Cosigner]) -> String {
     let names = cosigners
         .iter()
         .map(|one| format!("{} at {}", one.name, one.cosigned_at));

@@ -5,28 +5,17 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use mintmark_audit::search::query::LeafQuery;
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
+use mintmark_events::query::LeafQuery;
 use mintmark_proto::mintmark::audit::v1 as wire;
 
-use super::super::{Client, leaf};
-use crate::connect::send_request;
-use crate::consistency::Consistency;
-use crate::failure::Failure;
-use crate::output::print_note;
-
-/// Calls `on_leaf` for each matching leaf, after printing a note that explains why the search is slow.
-pub async fn scan_leaves(
-    client: Client,
-    query: wire::SearchRequest,
-    consistency: Consistency,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    print_note("this server has no search index yet, so all its leaves are read");
-    scan_leaves_quietly(client, query, consistency, on_leaf).await
-}
+use crate::leaf;
+use crate::server::Client;
 
 /// Calls `on_leaf` for each matching leaf.
-pub async fn scan_leaves_quietly(
+pub async fn scan_leaves(
     mut client: Client,
     query: wire::SearchRequest,
     consistency: Consistency,
@@ -34,9 +23,11 @@ pub async fn scan_leaves_quietly(
 ) -> Result<(), Failure> {
     let (limit, from_end) = (query.limit, query.from_end);
     let query = LeafQuery::from(query);
-    let asked = wire::GetLogInfoRequest {};
+    let request = wire::GetLogInfoRequest {};
     let info = consistency
-        .send_request("read the log", asked, |asked| client.get_log_info(asked))
+        .send_request("read the log", request, |request| {
+            client.get_log_info(request)
+        })
         .await?;
     let start = match query.since_ms() {
         i64::MIN => 0,
@@ -47,13 +38,13 @@ pub async fn scan_leaves_quietly(
     }
     let mut left = if limit == 0 { u64::MAX } else { limit };
     let mut last = VecDeque::new();
-    let asked = range(start, info.size.saturating_sub(start));
-    let mut stream = send_request("read the log", client.tail(asked)).await?;
+    let request = range(start, info.size.saturating_sub(start));
+    let mut stream = send_request("read the log", client.tail(request)).await?;
     while let Some(message) = next(&mut stream).await? {
         for (index, bytes) in (message.first_index..).zip(&message.leaves) {
             let leaf = leaf::read_leaf_at(index, bytes)?;
             if leaf.time_ms >= query.until_ms() || left == 0 {
-                return hand_over(last, on_leaf);
+                return last.into_iter().try_for_each(on_leaf);
             }
             if !query.matches(&leaf) {
                 continue;
@@ -67,13 +58,6 @@ pub async fn scan_leaves_quietly(
             }
         }
     }
-    hand_over(last, on_leaf)
-}
-
-fn hand_over(
-    last: VecDeque<wire::Leaf>,
-    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
-) -> Result<(), Failure> {
     last.into_iter().try_for_each(on_leaf)
 }
 
@@ -109,12 +93,12 @@ async fn first_since(client: &mut Client, time: i64, size: u64) -> Result<u64, F
 /// Returns the first leaf in the range that is visible to the caller, whose role may be limited to a scope.
 async fn first_seen(
     client: &mut Client,
-    stretch: Range<u64>,
+    indexes: Range<u64>,
 ) -> Result<Option<wire::Leaf>, Failure> {
-    let rest = stretch.end.saturating_sub(stretch.start);
+    let rest = indexes.end.saturating_sub(indexes.start);
     for limit in [1, rest] {
-        let asked = range(stretch.start, limit);
-        let mut stream = send_request("read the log", client.tail(asked)).await?;
+        let request = range(indexes.start, limit);
+        let mut stream = send_request("read the log", client.tail(request)).await?;
         let message = next(&mut stream).await?.unwrap_or_default();
         if let Some(bytes) = message.leaves.first() {
             return leaf::read_leaf_at(message.first_index, bytes).map(Some);

@@ -1,11 +1,11 @@
 //! Finds leaves by time. Leaves are in chronological order, which allows a binary search.
 
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_tlog::tile::TILE_WIDTH;
 
-use super::leaf;
-use super::signed_log::{LeafContents, SignedLog};
-use crate::failure::Failure;
+use crate::leaf;
+use crate::signed_log::{LeafContents, SignedLog};
 
 /// Returns the index of the first leaf at or after `time`, or the size of the log if there is none.
 pub async fn first_leaf_since(log: &mut SignedLog<'_>, time: Timestamp) -> Result<u64, Failure> {

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures_util::{StreamExt as _, stream};
-use mintmark_consensus::store::erased::stored_hash;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_state::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
     CheckedTiles, TileHashReader, TileReadError, TileReader, edge_tiles, tile_containing_node,
 };
@@ -17,10 +18,9 @@ use mintmark_tlog::proof::{ProofError, ReadError};
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel};
 use mintmark_tlog::{Checkpoint, Hash, consistency_proof, inclusion_proof, verify_consistency};
 
-use super::log_source::{LogSource, missing_file_error};
-use crate::failure::{Exit, Failure};
+use crate::log_source::{LogSource, missing_file_error};
 
-pub const MAX_CONCURRENT_FETCHES: usize = 8;
+pub(crate) const MAX_CONCURRENT_FETCHES: usize = 8;
 
 /// A log as of its latest checkpoint.
 pub struct SignedLog<'a> {
@@ -221,13 +221,13 @@ impl<'a> SignedLog<'a> {
             let hashes = self.tiles.get(0, id.index);
             let hashes =
                 hashes.ok_or_else(|| tampered_log_error(format!("{id} is beyond the log")))?;
-            let stretch = TileLeaves {
+            let tile = TileLeaves {
                 tile_index: id.index,
                 hashes,
                 leaves,
             };
-            stretch.check(&self.available_leaves)?;
-            on_tile(stretch)?;
+            tile.check(&self.available_leaves)?;
+            on_tile(tile)?;
         }
         Ok(())
     }

@@ -9,11 +9,13 @@ use std::ops::Range;
 use std::path::Path;
 
 use aws_lc_rs::digest;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::clock::Timestamp;
 use mintmark_tlog::note::NoteVerifier;
 use serde::{Deserialize, Serialize};
 
-use super::archive::{self, FilesByName};
-use crate::failure::{Exit, Failure};
+use crate::archive::{self, FilesByName};
+use crate::layout::LEAF_BUNDLES_DIR;
 
 /// The file that describes the archive's contents.
 const MANIFEST: &str = "manifest.json";
@@ -21,12 +23,12 @@ const MANIFEST: &str = "manifest.json";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
 /// The incident document, whose hash is recorded in the log.
 pub const INCIDENT_FILE: &str = "incident.json";
+/// The report kind under which the log records an incident document.
+pub const INCIDENT_REPORT_KIND: &str = "incident";
 /// The format that this build writes and reads.
 const FORMAT: &str = "mintmark-evidence/1";
 /// Directory of the leaf bundles in the archive. Leaves outside the exported range are empty.
 const ARCHIVE_LEAVES_DIR: &str = "leaves/";
-/// The corresponding directory in the log's layout.
-const LOG_LEAVES_DIR: &str = "tile/entries/";
 
 /// The log and range that an evidence file covers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -50,20 +52,20 @@ pub struct EvidenceManifest {
 
 impl EvidenceManifest {
     pub fn new(
-        origin_and_vkey: (String, String),
+        verifier: &NoteVerifier,
         range: &Range<u64>,
-        since_until_made_at: [String; 3],
+        period: Range<Timestamp>,
+        made_at: Timestamp,
     ) -> Self {
-        let [since, until, made_at] = since_until_made_at;
         Self {
             format: FORMAT.to_owned(),
-            origin: origin_and_vkey.0,
-            vkey: origin_and_vkey.1,
+            origin: verifier.name().to_owned(),
+            vkey: verifier.to_string(),
             from: range.start,
             leaves: range.end.saturating_sub(range.start),
-            since,
-            until,
-            made_at,
+            since: period.start.to_string(),
+            until: period.end.to_string(),
+            made_at: made_at.to_string(),
         }
     }
 }
@@ -90,7 +92,7 @@ fn sums(files: &FilesByName) -> Vec<u8> {
 
 /// Builds an evidence file from a manifest and files in the log's layout.
 pub fn write_evidence(manifest: &EvidenceManifest, files: FilesByName) -> Result<Vec<u8>, Failure> {
-    let mut files = moved(files, LOG_LEAVES_DIR, ARCHIVE_LEAVES_DIR);
+    let mut files = moved(files, LEAF_BUNDLES_DIR, ARCHIVE_LEAVES_DIR);
     let mut text = serde_json::to_vec_pretty(manifest).map_err(|e| {
         Failure::new("MM-3002", Exit::Failure, "cannot write the manifest").with_cause(&e)
     })?;
@@ -142,7 +144,7 @@ impl Evidence {
 
     /// Returns the files in the log's layout.
     pub fn into_files(self) -> FilesByName {
-        moved(self.files, ARCHIVE_LEAVES_DIR, LOG_LEAVES_DIR)
+        moved(self.files, ARCHIVE_LEAVES_DIR, LEAF_BUNDLES_DIR)
     }
 }
 

@@ -4,28 +4,27 @@
 //! content is not verified here.
 
 use std::fmt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
 use mintmark_runtime::http::client::{HttpClient, HttpError};
 use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
 use mintmark_runtime::tls::web::WebTrust;
+use rustls_pki_types::CertificateDer;
 
-use super::log_source::CHECKPOINT_PATH;
-use crate::command::x509::inspect;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use crate::layout::CHECKPOINT_PATH;
 
 /// Timeout per file, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Enough for 256 length-prefixed leaves of 64 KiB, which is far larger than any Mintmark leaf.
-const ANSWER_MAX: usize = 17 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 17 * 1024 * 1024;
 /// Maximum attempts per file.
-const TRIES: u32 = 4;
+const ATTEMPTS_MAX: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of characters shown from an error response.
 const SHOWN_MAX: usize = 300;
@@ -35,7 +34,7 @@ const SHOWN_MAX: usize = 300;
 pub struct WebLog {
     client: HttpClient,
     url: String,
-    place: BaseUrl,
+    base: BaseUrl,
 }
 
 impl fmt::Display for WebLog {
@@ -45,48 +44,51 @@ impl fmt::Display for WebLog {
 }
 
 impl WebLog {
-    /// Parses a URL. If `ca_file` is given, its certificates replace the system roots.
-    pub fn parse(url: &str, ca_file: Option<&Path>, context: &Context) -> Result<Self, Failure> {
-        let place: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
+    /// Parses a URL. If `roots` is given, it replaces the system roots.
+    pub fn parse(
+        url: &str,
+        roots: Option<Vec<CertificateDer<'static>>>,
+        host: &Host,
+    ) -> Result<Self, Failure> {
+        let base: BaseUrl = url.parse().map_err(|why: BaseUrlError| {
             Failure::new("MM-3505", Exit::Usage, format!("{url} {why}"))
         })?;
-        let trust = match ca_file {
-            _ if !place.is_https() => None,
-            Some(file) => Some(WebTrust {
-                roots: inspect::read_certificates(file, context)?,
+        let trust = match roots {
+            _ if !base.is_https() => None,
+            Some(roots) => Some(WebTrust {
+                roots,
                 ..WebTrust::default()
             }),
-            None => Some(system_web_trust(&context.host)),
+            None => Some(system_web_trust(host)),
         };
-        let target =
-            web_dial_target(&context.host, place.host_and_port(), trust).map_err(|error| {
-                let what = "no certificate can vouch for the web server";
-                Failure::new("MM-3505", Exit::Usage, what)
-                    .with_cause(&error)
-                    .with_next_step("name a file with its authority: --ca FILE")
-            })?;
+        let target = web_dial_target(host, base.host_and_port(), trust).map_err(|error| {
+            let what = "no certificate can vouch for the web server";
+            Failure::new("MM-3505", Exit::Usage, what)
+                .with_cause(&error)
+                .with_next_step("name a file with its authority: --ca FILE")
+        })?;
         Ok(Self {
             client: HttpClient {
-                network: Arc::clone(&context.host.network),
+                network: Arc::clone(&host.network),
                 target,
                 timeout: FETCH_TIMEOUT,
-                response_bytes_max: ANSWER_MAX,
+                response_bytes_max: RESPONSE_BYTES_MAX,
             },
             url: url.trim_end_matches('/').to_owned(),
-            place,
+            base,
         })
     }
 
     /// Fetches a file under the base URL, returning `None` if it is missing or forbidden.
     pub async fn get(&self, file_name: &str) -> Result<Option<Vec<u8>>, Failure> {
-        let answer = self.answer(file_name).await?;
-        match answer.status() {
-            StatusCode::OK => Ok(Some(answer.into_body().into())),
+        let response = self.send_with_retries(file_name).await?;
+        match response.status() {
+            StatusCode::OK => Ok(Some(response.into_body().into())),
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => Ok(None),
             // The leaves are past their retention period. For the checkpoint, this status means that the log has ended.
             StatusCode::GONE if file_name != CHECKPOINT_PATH => Ok(None),
             status => {
-                let text = String::from_utf8_lossy(answer.body());
+                let text = String::from_utf8_lossy(response.body());
                 let text: String = text.trim().chars().take(SHOWN_MAX).collect();
                 Err(self
                     .failed(file_name)
@@ -97,30 +99,30 @@ impl WebLog {
 
     /// Returns true if the server responds with 410 Gone.
     pub async fn is_gone(&self, file_name: &str) -> Result<bool, Failure> {
-        Ok(self.answer(file_name).await?.status() == StatusCode::GONE)
+        Ok(self.send_with_retries(file_name).await?.status() == StatusCode::GONE)
     }
 
     /// Sends a request, retrying on transport and server errors.
-    async fn answer(&self, name: &str) -> Result<Response<Bytes>, Failure> {
-        let mut tries = 1;
+    async fn send_with_retries(&self, name: &str) -> Result<Response<Bytes>, Failure> {
+        let mut attempts = 1;
         loop {
-            let outcome = self.ask(name).await;
+            let outcome = self.send(name).await;
             let is_busy = match &outcome {
-                Ok(answer) => answer.status().is_server_error(),
+                Ok(response) => response.status().is_server_error(),
                 Err(_) => true,
             };
-            if !is_busy || tries == TRIES {
+            if !is_busy || attempts == ATTEMPTS_MAX {
                 return outcome.map_err(|error| self.failed(name).with_cause(&error));
             }
-            tries += 1;
+            attempts += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn ask(&self, name: &str) -> Result<Response<Bytes>, HttpError> {
+    async fn send(&self, name: &str) -> Result<Response<Bytes>, HttpError> {
         let mut request = Request::new(Bytes::new());
         // The path came from a valid URL, and the file names are trusted.
-        if let Ok(uri) = self.place.file_path(name).parse() {
+        if let Ok(uri) = self.base.file_path(name).parse() {
             *request.uri_mut() = uri;
         }
         self.client.send(request).await

@@ -1,20 +1,14 @@
 //! Matches an SVID to the audit event that records its issuance.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::jwt::{UnverifiedJwtSvid, svid_hash_of_token};
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::svid_hash_of_certificate;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-
-use crate::command::x509::inspect;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-
-/// The start of every JWT: `{"` in base64.
-const JWT_PREFIX: &[u8] = b"eyJ";
 
 /// Maximum difference between an event's time and the start of its SVID's validity.
 const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
@@ -22,33 +16,30 @@ const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// The properties of an SVID that identify its audit event.
 #[derive(Debug)]
 pub struct LoggedSvid {
-    pub(super) svid_hash: Vec<u8>,
+    /// The file that errors name.
+    pub(crate) file: PathBuf,
+    pub(crate) svid_hash: Vec<u8>,
     /// Start of the SVID's validity, a few seconds before its event.
-    pub valid_from: Timestamp,
+    pub(crate) valid_from: Timestamp,
 }
 
 impl LoggedSvid {
-    /// Reads a JWT or the first certificate of a chain.
-    pub fn from_file(file: &Path, context: &Context) -> Result<Self, Failure> {
-        let wrong = |error: &dyn std::error::Error| {
-            let what = format!("{} holds no SVID", file.display());
-            Failure::new("MM-3508", Exit::Usage, what).with_cause(error)
-        };
-        let text = context.read(file)?;
-        if text.starts_with(JWT_PREFIX) {
-            let token = String::from_utf8_lossy(&text);
-            let token = token.trim();
-            let svid = UnverifiedJwtSvid::parse(token).map_err(|e| wrong(&e))?;
-            return Ok(Self {
-                svid_hash: svid_hash_of_token(token).to_vec(),
-                valid_from: svid.issued_at.unwrap_or(Timestamp::from_unix_secs(0)),
-            });
-        }
-        let chain = inspect::parse_certificates(file, text)?;
-        let certificate = chain.first().map(|it| it.as_ref()).unwrap_or_default();
-        let svid_hash = svid_hash_of_certificate(certificate).map_err(|e| wrong(&e))?;
-        let certificate = Certificate::parse(certificate).map_err(|e| wrong(&e))?;
+    /// Parses a JWT-SVID that was read from `file`.
+    pub fn from_jwt(file: &Path, token: &str) -> Result<Self, Failure> {
+        let svid = UnverifiedJwtSvid::parse(token).map_err(|e| not_an_svid(file, &e))?;
         Ok(Self {
+            file: file.to_owned(),
+            svid_hash: svid_hash_of_token(token).to_vec(),
+            valid_from: svid.issued_at.unwrap_or(Timestamp::from_unix_secs(0)),
+        })
+    }
+
+    /// Parses the DER leaf certificate of an X.509-SVID that was read from `file`.
+    pub fn from_certificate(file: &Path, der: &[u8]) -> Result<Self, Failure> {
+        let svid_hash = svid_hash_of_certificate(der).map_err(|e| not_an_svid(file, &e))?;
+        let certificate = Certificate::parse(der).map_err(|e| not_an_svid(file, &e))?;
+        Ok(Self {
+            file: file.to_owned(),
             svid_hash: svid_hash.to_vec(),
             valid_from: certificate.content.validity.not_before,
         })
@@ -76,4 +67,9 @@ impl LoggedSvid {
         let issuance = leaf.issuance.as_ref();
         leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.svid_hash)
     }
+}
+
+fn not_an_svid(file: &Path, cause: &dyn std::error::Error) -> Failure {
+    let what = format!("{} holds no SVID", file.display());
+    Failure::new("MM-3508", Exit::Usage, what).with_cause(cause)
 }

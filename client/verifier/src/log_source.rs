@@ -6,23 +6,19 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::disk::Disk;
+use mintmark_runtime::host::Host;
 use mintmark_tlog::Hash;
 use mintmark_tlog::tile::{TILE_WIDTH, TileId, TileLevel, decode_bundle, decode_hashes};
+use rustls_pki_types::CertificateDer;
 
-use super::Client;
-use super::web_log::WebLog;
-use crate::connect::send_request;
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-
-/// Path of the checkpoint, relative to the root of the log.
-pub const CHECKPOINT_PATH: &str = "checkpoint";
-
-/// Suffix of the marker file for a bundle that contains an erased leaf.
-pub const ERASED_SUFFIX: &str = ".erased";
+use crate::layout::{CHECKPOINT_PATH, ERASED_SUFFIX};
+use crate::server::Client;
+use crate::web_log::WebLog;
 
 /// A location from which a log is read.
 #[derive(Debug)]
@@ -62,23 +58,23 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new("MM-3003", Exit::Usage, what).with_cause(error)
 }
 
-pub fn missing_file_error(log_location: &str, name: &str) -> Failure {
+pub(crate) fn missing_file_error(log_location: &str, name: &str) -> Failure {
     let what = format!("{log_location} has no {name}");
     Failure::new("MM-3504", Exit::NotFound, what)
 }
 
 impl LogSource {
-    /// Opens the log at a URL or in a directory.
+    /// Opens the log at a URL or in a directory. `roots` replaces the system roots for HTTPS.
     pub fn open(
         url_or_path: &str,
-        ca_file: Option<&Path>,
-        context: &Context,
+        roots: Option<Vec<CertificateDer<'static>>>,
+        host: &Host,
     ) -> Result<Self, Failure> {
         if url_or_path.starts_with("http://") || url_or_path.starts_with("https://") {
-            return Ok(Self::Web(WebLog::parse(url_or_path, ca_file, context)?));
+            return Ok(Self::Web(WebLog::parse(url_or_path, roots, host)?));
         }
         Ok(Self::Folder(LogFolder {
-            disk: Arc::clone(&context.host.disk),
+            disk: Arc::clone(&host.disk),
             path: PathBuf::from(url_or_path),
         }))
     }
@@ -98,9 +94,9 @@ impl LogSource {
             Self::Server(client, consistency) => {
                 let mut client = client.clone();
                 if name == CHECKPOINT_PATH {
-                    let asked = wire::GetCheckpointRequest {};
-                    let got = consistency.send_request("get the checkpoint", asked, |asked| {
-                        client.get_checkpoint(asked)
+                    let request = wire::GetCheckpointRequest {};
+                    let got = consistency.send_request("get the checkpoint", request, |request| {
+                        client.get_checkpoint(request)
                     });
                     return Ok(Some(got.await?.note.into_bytes()));
                 }
@@ -118,22 +114,22 @@ impl LogSource {
     }
 
     /// Fetches the latest checkpoint as a signed note.
-    pub async fn checkpoint(&self) -> Result<String, Failure> {
+    pub(crate) async fn checkpoint(&self) -> Result<String, Failure> {
         let note = self.get(CHECKPOINT_PATH).await?;
         let note = note.ok_or_else(|| missing_file_error(&self.display_name(), CHECKPOINT_PATH))?;
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
     /// Fetches the hashes of a tile, falling back to the full tile if the partial one has been removed.
-    pub async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
-        let tile = self.either(id).await?;
+    pub(crate) async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
+        let tile = self.get_tile_or_full(id).await?;
         let tile = tile.ok_or_else(|| missing_file_error(&self.display_name(), &id.to_string()))?;
         let hashes = decode_hashes(&tile).unwrap_or_default();
         Ok(hashes.iter().take(id.width.into()).copied().collect())
     }
 
     /// Fetches the leaves of a tile, returning `None` if they are not served.
-    pub async fn leaves(
+    pub(crate) async fn leaves(
         &self,
         tile_index: u64,
         width: u16,
@@ -143,7 +139,7 @@ impl LogSource {
             index: tile_index,
             width,
         };
-        let Some(bundle) = self.either(id).await? else {
+        let Some(bundle) = self.get_tile_or_full(id).await? else {
             return Ok(None);
         };
         let leaves = decode_bundle(&bundle).map_err(|error| {
@@ -154,7 +150,7 @@ impl LogSource {
     }
 
     /// Returns true if the source marks leaves in this bundle as erased. A bundle that is merely missing may reappear.
-    pub async fn is_marked_erased(&self, entry_tile: TileId) -> Result<bool, Failure> {
+    pub(crate) async fn is_marked_erased(&self, entry_tile: TileId) -> Result<bool, Failure> {
         let marker = format!("{entry_tile}{ERASED_SUFFIX}");
         match self {
             Self::Server(..) => Ok(false),
@@ -167,7 +163,7 @@ impl LogSource {
         }
     }
 
-    async fn either(&self, id: TileId) -> Result<Option<Vec<u8>>, Failure> {
+    async fn get_tile_or_full(&self, id: TileId) -> Result<Option<Vec<u8>>, Failure> {
         let found = self.get(&id.to_string()).await?;
         if found.is_some() || u64::from(id.width) == TILE_WIDTH {
             return Ok(found);

@@ -1,0 +1,249 @@
+//! `audit verify`: verifies a server's log, a proof, a copy of the log, a report or exported evidence.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::{OutputFormat, Record};
+use mintmark_cli_common::record;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::time_format::format_unix_millis;
+use mintmark_reports::{is_report, leaf_subject};
+use mintmark_verifier::evidence::{Evidence, INCIDENT_REPORT_KIND};
+use mintmark_verifier::log_source::LogSource;
+use mintmark_verifier::offline::{
+    ExpectedLeaves, VerifiedLog, VerifiedProof, VerifyOptions, is_proof, verify_log, verify_proof,
+};
+use mintmark_verifier::server_log::{VerifiedServerLog, verify_server_log};
+use mintmark_verifier::signed_log::tampered_log_error;
+use mintmark_verifier::witness_quorum::{Cosigner, WitnessQuorum, format_cosigners};
+
+use super::leaf::print_leaf;
+use super::log_args::{LogKeyArgs, connect};
+use super::prove::read_svid;
+use crate::command::report::verify_report;
+
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// Proof, exported evidence, or directory or URL of a log copy to verify (default: the server's log).
+    #[arg(value_name = "FILE|DIR|URL")]
+    source: Option<String>,
+    /// Require the proof to be for this SVID.
+    #[arg(long, value_name = "FILE", requires = "source")]
+    svid: Option<PathBuf>,
+    /// Verify that the log extends the checkpoint in this file, then save the new checkpoint to it.
+    #[arg(long, value_name = "FILE", requires = "source")]
+    seen: Option<PathBuf>,
+    /// Index of the first event to verify (default: 0).
+    #[arg(long, value_name = "INDEX", requires = "source")]
+    from: Option<u64>,
+    /// Maximum number of events to verify.
+    #[arg(long, value_name = "COUNT", requires = "source", value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Print the verified events.
+    #[arg(long, requires = "source")]
+    print: bool,
+    #[command(flatten)]
+    key: LogKeyArgs,
+    /// C2SP tlog-policy file specifying which witnesses must have cosigned the checkpoint. If it names exactly one log,
+    /// --vkey can be omitted.
+    #[arg(long, value_name = "FILE")]
+    policy: Option<PathBuf>,
+    #[command(flatten)]
+    consistency: ConsistencyArgs,
+}
+
+pub async fn run(args: VerifyArgs, context: &Context) -> Result<(), Failure> {
+    let quorum = match &args.policy {
+        Some(path) => WitnessQuorum::parse(path, &context.read(path)?)?,
+        None => WitnessQuorum::default(),
+    };
+    if let Some(url_or_path) = &args.source {
+        return verify_offline(url_or_path, &args, &quorum, context).await;
+    }
+    let (client, consistency) = (connect(context).await?, args.consistency.consistency);
+    let log = verify_server_log(client, args.key.vkey, &quorum, consistency).await?;
+    print_server_log(&log, consistency, context)
+}
+
+async fn verify_offline(
+    url_or_path: &str,
+    args: &VerifyArgs,
+    quorum: &WitnessQuorum,
+    context: &Context,
+) -> Result<(), Failure> {
+    let verifier = match (&args.key.vkey, quorum.log_key()) {
+        (None, Some(log)) => log.clone(),
+        _ => args.key.required_verifier()?,
+    };
+    let path = Path::new(url_or_path);
+    let mut expected = ExpectedLeaves {
+        range: 0..u64::MAX,
+        incident: None,
+    };
+    let source = if !url_or_path.starts_with("http") && context.host.disk.is_file(path) {
+        let content = context.read(path)?;
+        if is_proof(&content) {
+            let svid = args
+                .svid
+                .as_deref()
+                .map(|file| read_svid(file, context))
+                .transpose()?;
+            let proof = verify_proof(path, &content, svid.as_ref(), &verifier, quorum)?;
+            return print_proof(proof, args, context);
+        }
+        if is_report(&content) {
+            return verify_report(path, &content, &verifier, context);
+        }
+        let evidence = Evidence::open(path, &content)?;
+        if !evidence.belongs_to_log(&verifier) {
+            let what = format!("{url_or_path} names another log or key");
+            return Err(tampered_log_error(what));
+        }
+        let incident = evidence.incident_document();
+        expected.incident = incident.map(|text| leaf_subject(INCIDENT_REPORT_KIND, text));
+        expected.range = evidence.range();
+        LogSource::InMemoryFiles(evidence.into_files())
+    } else {
+        args.key.open_copy(url_or_path, context)?
+    };
+    if let Some(file) = &args.svid {
+        let what = format!("{} can only be compared with a proof", file.display());
+        return Err(Failure::new("MM-3508", Exit::Usage, what).with_next_step(
+            "find its leaf with `mintmark audit prove SVID --source DIR --vkey KEY`",
+        ));
+    }
+    let options = VerifyOptions {
+        from: args.from,
+        limit: args.limit,
+        seen: args.seen.as_deref(),
+    };
+    let on_leaf = |leaf| {
+        if args.print {
+            print_leaf(leaf, context.output)?;
+        }
+        Ok(())
+    };
+    let log = verify_log(
+        &source, expected, options, &verifier, quorum, context, on_leaf,
+    )
+    .await?;
+    print_log(&log, args.print, context)
+}
+
+fn describe_cosigners(cosigners: Option<&[Cosigner]>) -> Record {
+    cosigners.map_or_else(Record::default, |cosigners| {
+        record! { "witnesses": cosigners => label("cosigned by"), text(format_cosigners(cosigners)); }
+    })
+}
+
+fn print_server_log(
+    log: &VerifiedServerLog,
+    consistency: Consistency,
+    context: &Context,
+) -> Result<(), Failure> {
+    let mut verified = format!("{} leaves, each at its place", log.leaves);
+    if log.only_hashes > 0 {
+        let (erased, lost) = (log.only_hashes - log.lost, log.lost);
+        verified =
+            format!("{verified}; only the hash is left of {erased} erased and {lost} lost ones");
+    }
+    let record = record! {
+        "valid": true;
+        "origin": log.origin => label("log");
+        "vkey": log.vkey;
+        "vkey_given": log.vkey_given;
+        "leaves": log.leaves => label("verified"), text(verified);
+        "only_hashes": log.only_hashes;
+        "lost": log.lost;
+        "root": hex::encode(log.root) => label("root");
+        "checkpoint_size": log.checkpoint_size;
+        _: format!("signed at {} leaves, signature and root agree", log.checkpoint_size) => label("checkpoint");
+        "consistency": consistency;
+        _: log.vkey => label("key");
+    };
+    let record = record.and(describe_cosigners(log.witnesses.as_deref()));
+    context.output.print_record(&record)?;
+    if context.output.format() != OutputFormat::Table {
+        return Ok(());
+    }
+    if consistency == Consistency::Local {
+        print_note("This is what one server has. Others may have more leaves.");
+    }
+    if !log.vkey_given {
+        print_note(
+            "This key came from the server itself. Keep it, and pass it next time: --vkey KEY.",
+        );
+    }
+    Ok(())
+}
+
+fn print_proof(proof: VerifiedProof, args: &VerifyArgs, context: &Context) -> Result<(), Failure> {
+    let (leaf, checkpoint) = (proof.leaf, proof.checkpoint);
+    if args.print {
+        return print_leaf(leaf, context.output);
+    }
+    let issuance = leaf.issuance.unwrap_or_default();
+    let record = record! {
+        "valid": true;
+        "origin": checkpoint.origin => label("log");
+        "leaf": leaf.index => label("leaf"), text(format!("{} of {}", leaf.index, checkpoint.size));
+        _: format!("{} {}", leaf.action, leaf.decision) => label("says");
+        "spiffe_id": leaf.subject => label("spiffe id");
+        "serial": hex::encode(&issuance.serial) => label("serial");
+        "issued_at": format_unix_millis(leaf.time_ms) => label("issued");
+        "not_after": format_unix_millis(issuance.not_after_ms) => label("valid until");
+        "checkpoint_size": checkpoint.size;
+        "svid_given": args.svid.is_some();
+    };
+    let record = record.and(describe_cosigners(proof.witnesses.as_deref()));
+    context.output.print_record(&record)?;
+    if args.svid.is_none() && !context.output.is_machine_readable() {
+        print_note("The proof is right. To check that it is about the SVID you have: --svid FILE.");
+    }
+    Ok(())
+}
+
+/// Prints the result, or only a note if the events themselves were printed.
+fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), Failure> {
+    let what = if log.with_leaves || log.checked == 0 {
+        "leaves, each at its place"
+    } else {
+        "hashes of leaves; the leaves themselves are not there"
+    };
+    let mut checked = match log.from {
+        0 => format!("{} {what}", log.checked),
+        from => format!("{} {what}, from {from} on", log.checked),
+    };
+    if log.with_leaves && log.only_hashes > 0 {
+        checked = format!(
+            "{checked}; for {} of them only the hash is left, so their time and type cannot be checked",
+            log.only_hashes
+        );
+    }
+    if printed {
+        print_note(&format!("verified: {checked}"));
+        return Ok(());
+    }
+    let incident = log
+        .incident
+        .then_some("its text is the one that the log vouches for");
+    let record = record! {
+        "valid": true;
+        "origin": log.checkpoint.origin => label("log");
+        _: checked => label("verified");
+        "checkpoint_size": log.checkpoint.size;
+        "root": hex::encode(log.checkpoint.root) => label("root");
+        _: format!("signed at {} leaves", log.checkpoint.size) => label("checkpoint");
+        "from": log.from;
+        "checked": log.checked;
+        "with_leaves": log.with_leaves;
+        "only_hashes": log.only_hashes;
+        "incident": log.incident => omit_empty;
+        _: incident.unwrap_or_default() => optional_label("incident");
+    };
+    let record = record.and(describe_cosigners(log.witnesses.as_deref()));
+    context.output.print_record(&record)
+}

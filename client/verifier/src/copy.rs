@@ -1,0 +1,193 @@
+//! Mirrors the log as static files in the C2SP tlog-tiles layout.
+//!
+//! Tiles are verified before they are written, never change, and are written before the checkpoint that covers them. An
+//! interrupted run therefore leaves a valid older copy, which the next run extends.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mintmark_client::context::ClientContext;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC};
+use mintmark_state::erased::is_erased;
+use mintmark_tlog::note::NoteVerifier;
+use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle, encode_hashes, tiles_added};
+
+use crate::layout::{CHECKPOINT_PATH, ERASED_SUFFIX, LEAF_BUNDLES_DIR};
+use crate::log_source::{LogFolder, LogSource};
+use crate::signed_log::{
+    LeafContents, MAX_CONCURRENT_FETCHES, SignedLog, tampered_log_error, verify_checkpoint,
+};
+
+/// The state of a copy after an update.
+#[derive(Debug)]
+pub struct LogCopy {
+    pub origin: String,
+    pub leaves: u64,
+    pub new_leaves: u64,
+    /// Whether the copy has the events as well as their hashes.
+    pub with_leaves: bool,
+}
+
+/// Creates or updates the copy in `directory`. A copy that already has events gets the new ones even without
+/// `with_leaves`.
+pub async fn copy_log(
+    source: &LogSource,
+    verifier: &NoteVerifier,
+    directory: &Path,
+    with_leaves: bool,
+    context: &ClientContext,
+) -> Result<LogCopy, Failure> {
+    let folder = LogFolder {
+        disk: Arc::clone(&context.host.disk),
+        path: directory.to_owned(),
+    };
+    let mut log = SignedLog::open(source, verifier).await?;
+    let before = check_older(&folder, &log, verifier).await?;
+    let has_leaves = folder.disk.exists(&directory.join(LEAF_BUNDLES_DIR));
+    let copier = LogCopier {
+        with_leaves: with_leaves || has_leaves.unwrap_or(false),
+        folder,
+        context,
+    };
+    copier.write_tiles(&mut log).await?;
+    copier.write(CHECKPOINT_PATH, log.note.as_bytes())?;
+    Ok(LogCopy {
+        origin: log.checkpoint.origin.clone(),
+        leaves: log.size(),
+        new_leaves: log.size().saturating_sub(before),
+        with_leaves: copier.with_leaves,
+    })
+}
+
+/// Verifies that the log extends the copy already in the directory, and returns the size of that copy.
+async fn check_older(
+    folder: &LogFolder,
+    log: &SignedLog<'_>,
+    verifier: &NoteVerifier,
+) -> Result<u64, Failure> {
+    let Some(older) = folder.read(CHECKPOINT_PATH)? else {
+        return Ok(0);
+    };
+    let older = String::from_utf8_lossy(&older).into_owned();
+    let name = folder.path.display().to_string();
+    if older.lines().next() != Some(verifier.name()) {
+        let what = format!("{name} has a copy of another log");
+        return Err(Failure::new("MM-3530", Exit::Conflict, what)
+            .with_reason(format!(
+                "it is of {}, and this is {}",
+                older.lines().next().unwrap_or_default(),
+                verifier.name()
+            ))
+            .with_next_step(
+                "copy this one to a folder of its own; after a restore, a cluster writes a new log",
+            ));
+    }
+    let older = verify_checkpoint(&older, verifier, &name)?;
+    log.check_extends(&older).await?;
+    Ok(older.size)
+}
+
+struct LogCopier<'a> {
+    folder: LogFolder,
+    context: &'a ClientContext,
+    with_leaves: bool,
+}
+
+impl LogCopier<'_> {
+    /// Writes the missing tiles.
+    async fn write_tiles(&self, log: &mut SignedLog<'_>) -> Result<(), Failure> {
+        let size = log.size();
+        let absent: Vec<TileId> = tiles_added(0, size)
+            .filter(|id| id.level != TileLevel::Entries || self.with_leaves)
+            .filter(|id| !self.has(*id))
+            .collect();
+        let mut lowest: Vec<u64> = absent
+            .iter()
+            .filter(|id| matches!(id.level, TileLevel::Entries | TileLevel::Hashes(0)))
+            .map(|id| id.index)
+            .collect();
+        lowest.sort_unstable();
+        lowest.dedup();
+        let wanted = match self.with_leaves {
+            true => LeafContents::IfAvailable,
+            false => LeafContents::Omitted,
+        };
+        if let Some(last) = log.tile_count().checked_sub(1)
+            && self.with_leaves
+            && !log.has_leaves(last).await?
+        {
+            let what = "the leaves are not shown there";
+            let next = "copy the hashes only, without --leaves";
+            return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
+        }
+        let mut not_shown = Vec::new();
+        log.read(lowest, wanted, |tile| {
+            let id = TileId {
+                level: TileLevel::Hashes(0),
+                index: tile.tile_index,
+                width: tile.hashes.len() as u16,
+            };
+            let level = TileLevel::Entries;
+            let name = TileId { level, ..id }.to_string();
+            match &tile.leaves {
+                // Other clients hash every leaf, so they cannot use a bundle that contains an erased one.
+                Some(leaves) if !leaves.iter().any(|leaf| is_erased(leaf)) => {
+                    let bundle =
+                        encode_bundle(leaves).map_err(|e| tampered_log_error(e.to_string()))?;
+                    self.write(&name, &bundle)?;
+                }
+                Some(_) => self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?,
+                None if self.with_leaves => not_shown.push(tile.tile_index),
+                None => {}
+            }
+            self.write(&id.to_string(), &encode_hashes(tile.hashes))
+        })
+        .await?;
+        for id in absent {
+            if let TileLevel::Hashes(level @ 1..) = id.level {
+                let tile = log.tile(level, id.index).await?;
+                self.write(&id.to_string(), &encode_hashes(tile))?;
+            }
+        }
+        let log = &*log;
+        let markers = stream::iter(not_shown).map(|tile_index| async move {
+            let is_erased = log.is_marked_erased(tile_index).await;
+            is_erased.map(|is_erased| (log.entry_tile_id(tile_index).to_string(), is_erased))
+        });
+        let mut markers = markers.buffered(MAX_CONCURRENT_FETCHES);
+        while let Some((name, is_erased)) = markers.try_next().await? {
+            if !is_erased {
+                let what = format!("{name} is missing there, but not marked as erased");
+                let next = "run the command again later; it copies only what is missing. To copy just the hashes, omit --leaves";
+                return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
+            }
+            self.write(&format!("{name}{ERASED_SUFFIX}"), &[])?;
+        }
+        Ok(())
+    }
+
+    fn has(&self, id: TileId) -> bool {
+        let path = self.folder.path.join(id.to_string());
+        let erased = self.folder.path.join(format!("{id}{ERASED_SUFFIX}"));
+        let exists = |path: &PathBuf| self.folder.disk.exists(path).unwrap_or(false);
+        exists(&path) || exists(&erased)
+    }
+
+    fn write(&self, name: &str, content: &[u8]) -> Result<(), Failure> {
+        let path = self.folder.path.join(name);
+        // Keep a copy with leaves private: the directory's owner decides who may read them.
+        let mode = if self.with_leaves {
+            MODE_DIRECTORY
+        } else {
+            MODE_PARENT_DIRECTORY
+        };
+        self.context.make_directory(&self.folder.path, mode)?;
+        if let Some(parent) = path.parent() {
+            self.context.make_directory(parent, MODE_PARENT_DIRECTORY)?;
+        }
+        self.context
+            .write_with_owner(None, &path, content, MODE_PUBLIC)
+    }
+}

@@ -1,0 +1,38 @@
+//! Decodes audit events.
+
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_events::document::decode_leaf_at;
+use mintmark_proto::mintmark::audit::v1 as wire;
+use prost::Message as _;
+
+/// Decodes the leaf at `index`, rejecting one that claims a different index.
+pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
+    decode_leaf_at(index, bytes).map_err(|e| {
+        let what = format!("leaf {index} cannot be read");
+        Failure::new("MM-3502", Exit::Unhealthy, what).with_cause(&e)
+    })
+}
+
+/// Decodes a search result, accepting the index that it claims.
+pub(crate) fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
+    let claimed = wire::Leaf::decode(bytes).unwrap_or_default();
+    read_leaf_at(claimed.index, bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leaf_at_another_place_is_refused() {
+        let leaf = wire::Leaf {
+            version: 1,
+            index: 7,
+            ..Default::default()
+        };
+        let bytes = leaf.encode_to_vec();
+        assert_eq!(read_leaf_at(7, &bytes).unwrap(), leaf);
+        let refused = read_leaf_at(8, &bytes).unwrap_err().to_string();
+        assert!(refused.contains("leaf 7"), "{refused}");
+    }
+}

@@ -1,0 +1,20 @@
+//! The public key of a log.
+
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
+use mintmark_tlog::note::NoteVerifier;
+
+use crate::server::Client;
+
+pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
+    NoteVerifier::parse(vkey.trim()).map_err(|e| {
+        Failure::new("MM-3503", Exit::Usage, "the key of the log cannot be read").with_cause(&e)
+    })
+}
+
+/// Queries the key from a server of the cluster, the only source that is trusted to report it.
+pub async fn fetch_verifier_key(client: &mut Client) -> Result<NoteVerifier, Failure> {
+    let info = client.get_log_info(GetLogInfoRequest {});
+    parse_verifier_key(&send_request("read the log", info).await?.vkey)
+}

@@ -1,0 +1,198 @@
+//! Offline verification of a proof, a copy of the log or exported evidence.
+//!
+//! Only the supplied public key is trusted, and no cluster server is contacted. `server_log` verifies a running
+//! server.
+
+use std::ops::Range;
+use std::path::Path;
+
+use mintmark_client::context::ClientContext;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::mintmark::audit::v1 as wire;
+use mintmark_runtime::disk::MODE_PUBLIC;
+use mintmark_state::erased::is_erased;
+use mintmark_tlog::note::NoteVerifier;
+use mintmark_tlog::offline::OfflineProof;
+use mintmark_tlog::tile::TILE_WIDTH;
+use mintmark_tlog::{Checkpoint, leaf_hash};
+
+use crate::log_source::LogSource;
+use crate::logged_svid::LoggedSvid;
+use crate::signed_log::{LeafContents, SignedLog, tampered_log_error, verify_checkpoint};
+use crate::witness_quorum::{Cosigner, WitnessQuorum};
+use crate::{evidence, leaf};
+
+const PROOF_PREFIX: &[u8] = b"c2sp.org/tlog-proof";
+
+/// The leaves that a source must provide.
+#[derive(Debug)]
+pub struct ExpectedLeaves {
+    pub range: Range<u64>,
+    /// Subject of the leaf that authenticates the incident document.
+    pub incident: Option<String>,
+}
+
+/// The part of a log to verify.
+#[derive(Debug)]
+pub struct VerifyOptions<'a> {
+    pub from: Option<u64>,
+    pub limit: Option<u64>,
+    /// A file with a checkpoint that the log must extend. It receives the new checkpoint.
+    pub seen: Option<&'a Path>,
+}
+
+impl ExpectedLeaves {
+    fn is_of_incident(&self, leaf: &wire::Leaf) -> bool {
+        leaf.action == "report.create"
+            && leaf.decision == "accepted"
+            && self.incident.as_ref() == Some(&leaf.subject)
+    }
+}
+
+/// Returns true if `content` starts like a proof.
+pub fn is_proof(content: &[u8]) -> bool {
+    content.starts_with(PROOF_PREFIX)
+}
+
+/// An audit event whose inclusion in the log has been verified.
+#[derive(Debug)]
+pub struct VerifiedProof {
+    pub leaf: wire::Leaf,
+    pub checkpoint: Checkpoint,
+    pub witnesses: Option<Vec<Cosigner>>,
+}
+
+/// Verifies the proof that was read from `path` and, with `svid`, that it records the issuance of this SVID.
+pub fn verify_proof(
+    path: &Path,
+    content: &[u8],
+    svid: Option<&LoggedSvid>,
+    verifier: &NoteVerifier,
+    quorum: &WitnessQuorum,
+) -> Result<VerifiedProof, Failure> {
+    let name = path.display();
+    // Email may have changed the line endings.
+    let proof: OfflineProof = String::from_utf8_lossy(content)
+        .replace("\r\n", "\n")
+        .parse()
+        .map_err(|e| {
+            tampered_log_error(format!("{name} is not a proof that can be read")).with_cause(&e)
+        })?;
+    let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
+    let checkpoint = verified
+        .map_err(|e| tampered_log_error(format!("{name} proves nothing")).with_cause(&e))?;
+    let witnesses = quorum.check(&proof.checkpoint, verifier)?;
+    let leaf = leaf::read_leaf_at(proof.index, &proof.extra)?;
+    if let Some(svid) = svid.filter(|svid| !svid.is_recorded_in(&leaf)) {
+        let what = format!("{name} is not about the SVID in {}", svid.file.display());
+        return Err(tampered_log_error(what)
+            .with_reason(format!("leaf {} is about another one", leaf.index)));
+    }
+    Ok(VerifiedProof {
+        leaf,
+        checkpoint,
+        witnesses,
+    })
+}
+
+/// A verified range of a log.
+#[derive(Debug)]
+pub struct VerifiedLog {
+    pub checkpoint: Checkpoint,
+    pub from: u64,
+    pub checked: u64,
+    pub with_leaves: bool,
+    /// Number of leaves for which only the hash could be verified.
+    pub only_hashes: u64,
+    /// Whether the incident document matches the one recorded in the log.
+    pub incident: bool,
+    pub witnesses: Option<Vec<Cosigner>>,
+}
+
+/// Verifies a copy of the log or the files of an evidence archive, and calls `on_leaf` for each verified leaf.
+pub async fn verify_log(
+    source: &LogSource,
+    expected: ExpectedLeaves,
+    options: VerifyOptions<'_>,
+    verifier: &NoteVerifier,
+    quorum: &WitnessQuorum,
+    context: &ClientContext,
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+) -> Result<VerifiedLog, Failure> {
+    let mut log = SignedLog::open(source, verifier).await?;
+    let held = expected.range.clone();
+    log.available_leaves = held.clone();
+    let witnesses = quorum.check(&log.note, verifier)?;
+    if let Some(file) = options.seen {
+        check_seen(&log, file, verifier, context).await?;
+    }
+    let size = log.size().min(held.end);
+    let from = options.from.unwrap_or(held.start);
+    if from < held.start || (from >= size && options.from.is_some()) {
+        let what = format!("leaf {from} is not in {}", source.display_name());
+        return Err(
+            Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
+                "choose one from {} on, and before {size}",
+                held.start
+            )),
+        );
+    }
+    let end = size.min(from.saturating_add(options.limit.unwrap_or(u64::MAX)));
+    let tiles = match from < end {
+        true => from / TILE_WIDTH..end.div_ceil(TILE_WIDTH),
+        false => 0..0,
+    };
+    let wanted = match source {
+        // An evidence file must contain every leaf in its range; a copy may lack any of them.
+        LogSource::InMemoryFiles(_) => LeafContents::Required,
+        _ => LeafContents::IfAvailable,
+    };
+    let (mut read, mut has_incident) = (0_u64, false);
+    log.read(tiles, wanted, |tile| {
+        for (index, bytes) in tile.leaves() {
+            if !(from..end).contains(&index) {
+                continue;
+            }
+            let leaf = leaf::read_leaf_at(index, bytes)?;
+            read = read.saturating_add(u64::from(!is_erased(bytes)));
+            has_incident |= expected.is_of_incident(&leaf);
+            on_leaf(leaf)?;
+        }
+        Ok(())
+    })
+    .await?;
+    let is_all = (from, end) == (held.start, size);
+    if expected.incident.is_some() && is_all && !has_incident {
+        return Err(
+            tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
+                .with_reason("the log has another text of this incident"),
+        );
+    }
+    if let Some(file) = options.seen {
+        context.write(file, &log.note, MODE_PUBLIC)?;
+    }
+    Ok(VerifiedLog {
+        checkpoint: log.checkpoint.clone(),
+        from,
+        checked: end.saturating_sub(from),
+        with_leaves: read > 0,
+        only_hashes: end.saturating_sub(from).saturating_sub(read),
+        incident: has_incident,
+        witnesses,
+    })
+}
+
+/// Verifies that the log extends the previously saved checkpoint, if there is one.
+async fn check_seen(
+    log: &SignedLog<'_>,
+    file: &Path,
+    verifier: &NoteVerifier,
+    context: &ClientContext,
+) -> Result<(), Failure> {
+    if !context.host.disk.exists(file).unwrap_or(true) {
+        return Ok(());
+    }
+    let seen = context.read_text(file)?;
+    let seen = verify_checkpoint(&seen, verifier, &file.display().to_string())?;
+    log.check_extends(&seen).await
+}

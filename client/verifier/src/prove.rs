@@ -1,0 +1,238 @@
+//! Produces inclusion proofs.
+//!
+//! The proof is verified before it is returned, in the same way as its recipient will (`offline`). It includes the leaf,
+//! so verification needs only the log's public key.
+
+use std::time::Duration;
+
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_state::erased::{is_erased, is_lost_leaf_placeholder};
+use mintmark_tlog::leaf_hash;
+use mintmark_tlog::note::NoteVerifier;
+use mintmark_tlog::offline::OfflineProof;
+use mintmark_tlog::tile::TILE_WIDTH;
+use tonic::transport::Channel;
+
+use crate::leaf;
+use crate::leaf_time::first_leaf_since;
+use crate::log_key::fetch_verifier_key;
+use crate::log_source::LogSource;
+use crate::logged_svid::LoggedSvid;
+use crate::server::audit_client;
+use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
+
+/// How far an SVID's leaf can precede its `not before` time. Clock skew between servers is smaller than this.
+const SKEW_MAX: Duration = Duration::from_secs(60);
+/// How many times to poll for the next checkpoint, which will include a newly issued SVID.
+const POLLS_MAX: u32 = 40;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
+
+/// Returns a verified inclusion proof for an SVID. For a newly issued one, waits for the next checkpoint.
+pub async fn prove_svid(
+    source: &LogSource,
+    verifier: &NoteVerifier,
+    svid: &LoggedSvid,
+    now: Timestamp,
+) -> Result<OfflineProof, Failure> {
+    let is_new = now.since(svid.valid_from) < RECENT_SVID_AGE;
+    let (mut searched, mut erased) = (0, ErasedLeaves::default());
+    for _ in 0..if is_new { POLLS_MAX } else { 1 } {
+        let mut log = SignedLog::open(source, verifier).await?;
+        if let Some((index, leaf)) = find(&mut log, svid, searched, &mut erased).await? {
+            let proof = OfflineProof {
+                extra: leaf,
+                index,
+                hashes: log.prove_inclusion(index).await?,
+                checkpoint: log.note.clone(),
+            };
+            let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
+            verified.map_err(|e| tampered_log_error("the proof does not verify").with_cause(&e))?;
+            return Ok(proof);
+        }
+        searched = log.size();
+        if is_new {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+    if erased.count > 0 {
+        let file = svid.file.display();
+        let what = format!("cannot tell whether {file} is in the log");
+        return Err(Failure::new("MM-3504", Exit::NotFound, what)
+            .with_reason(format!(
+                "{} leaves from the time when it was issued have been erased or lost; only their hashes are left",
+                erased.count
+            ))
+            .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
+    }
+    let what = format!("{} is not in the log", svid.file.display());
+    let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
+        "none of the {searched} leaves of {} says that it was issued",
+        verifier.name()
+    ));
+    Err(match is_new {
+        true => failure.with_next_step("it was issued just now: try again in a minute"),
+        false => failure,
+    })
+}
+
+/// Returns an inclusion proof for a leaf in the cluster's log, and the log's key. Waits for the next checkpoint if
+/// necessary.
+pub async fn prove_leaf(
+    index: u64,
+    channel: &Channel,
+) -> Result<(OfflineProof, NoteVerifier), Failure> {
+    let mut client = audit_client(channel);
+    let verifier = fetch_verifier_key(&mut client).await?;
+    let source = LogSource::Server(client, Consistency::default());
+    for _ in 0..POLLS_MAX {
+        let mut log = SignedLog::open(&source, &verifier).await?;
+        let mut found = None;
+        if index < log.size() {
+            log.read([index / TILE_WIDTH], LeafContents::Required, |tile| {
+                let mut leaves = tile.leaves();
+                found = leaves
+                    .find(|(at, _)| *at == index)
+                    .map(|(_, leaf)| leaf.to_vec());
+                Ok(())
+            })
+            .await?;
+        }
+        if let Some(leaf) = found {
+            let proof = OfflineProof {
+                extra: leaf,
+                index,
+                hashes: log.prove_inclusion(index).await?,
+                checkpoint: log.note.clone(),
+            };
+            return Ok((proof, verifier));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let what = format!("no checkpoint of the log has leaf {index} yet");
+    Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
+}
+
+/// Erased leaves that could have recorded the SVID.
+#[derive(Debug, Default)]
+struct ErasedLeaves {
+    count: u64,
+    /// Number of lost leaves since the last leaf with its own timestamp. They carry the time of the preceding leaf.
+    lost: u64,
+}
+
+impl ErasedLeaves {
+    fn see(&mut self, bytes: &[u8], leaf: &Leaf, svid: &LoggedSvid) {
+        if is_lost_leaf_placeholder(bytes) {
+            self.lost = self
+                .lost
+                .saturating_add(u64::from(!svid.was_issued_long_before(leaf)));
+            return;
+        }
+        if svid.was_issued_long_after(leaf) {
+            self.lost = 0;
+        }
+        self.end_run();
+        if is_erased(bytes) && svid.matches_issuance_time(leaf) {
+            self.count = self.count.saturating_add(1);
+        }
+    }
+
+    fn end_run(&mut self) {
+        let lost = std::mem::take(&mut self.lost);
+        self.count = self.count.saturating_add(lost);
+    }
+}
+
+/// Finds the leaf that records an SVID's issuance, and its index. Skips leaves before `searched`.
+async fn find(
+    log: &mut SignedLog<'_>,
+    svid: &LoggedSvid,
+    searched: u64,
+    erased: &mut ErasedLeaves,
+) -> Result<Option<(u64, Vec<u8>)>, Failure> {
+    let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
+    let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
+    let likely = (likely / TILE_WIDTH).clamp(begin, end);
+    // A clock may have been wrong, so search the unlikely range too, but last.
+    for tiles in [likely..end, begin..likely] {
+        let mut found = None;
+        for number in tiles {
+            log.read([number], LeafContents::Required, |tile| {
+                for (index, bytes) in tile.leaves() {
+                    let leaf = leaf::read_leaf_at(index, bytes)?;
+                    if svid.is_recorded_in(&leaf) {
+                        found = Some((index, bytes.to_vec()));
+                    }
+                    erased.see(bytes, &leaf, svid);
+                }
+                Ok(())
+            })
+            .await?;
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        erased.end_run();
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_state::erased::{erase_leaf_content, lost_leaf_placeholder};
+    use prost::Message as _;
+
+    use super::*;
+
+    /// A leaf of this second, and what is left of it once it is erased.
+    fn issued(second: i64) -> [Vec<u8>; 2] {
+        let leaf = Leaf {
+            version: 1,
+            time_ms: second * 1000,
+            action: "x509.issue".to_owned(),
+            ..Leaf::default()
+        };
+        let whole = leaf.encode_to_vec();
+        [erase_leaf_content(&whole).unwrap(), whole]
+    }
+
+    #[test]
+    fn leaves_without_text_count_if_the_svid_may_be_in_them() {
+        let svid = LoggedSvid {
+            file: "svid.pem".into(),
+            svid_hash: vec![1],
+            valid_from: Timestamp::from_unix_secs(10_000),
+        };
+        let [long_ago, early, then, late] = [1_000, 5_000, 10_010, 20_000].map(issued);
+        let lost_at = |second: i64| lost_leaf_placeholder(0, second * 1000, [2; 32]);
+        for (case, leaves, expected) in [
+            ("with text", vec![&then[1], &late[1]], 0),
+            ("erased", vec![&early[0], &then[0], &late[0]], 1),
+            // Its time is only that of the leaf before it.
+            (
+                "lost between",
+                vec![&early[1], &lost_at(5_000), &late[1]],
+                1,
+            ),
+            (
+                "lost long ago",
+                vec![&long_ago[1], &lost_at(1_000), &early[1]],
+                0,
+            ),
+            ("lost before", vec![&early[1], &lost_at(5_000), &then[1]], 1),
+            ("lost at the end", vec![&long_ago[1], &lost_at(1_000)], 1),
+            ("lost after", vec![&late[1], &lost_at(20_000)], 0),
+        ] {
+            let mut erased = ErasedLeaves::default();
+            for bytes in leaves {
+                erased.see(bytes, &Leaf::decode(&**bytes).unwrap(), &svid);
+            }
+            erased.end_run();
+            assert_eq!(erased.count, expected, "{case}");
+        }
+    }
+}

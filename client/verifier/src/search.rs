@@ -1,0 +1,161 @@
+//! Searches the audit log of a server.
+//!
+//! Searches use the server's index. If the server is too old to have one or is still building it, the client scans its
+//! leaves and returns the same results.
+
+use std::ops::Range;
+
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
+use mintmark_events::query::trim_serial;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::code;
+use mintmark_proto::mintmark::audit::v1 as wire;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::server::{Client, audit_client};
+use crate::{full_scan, leaf};
+
+/// Actions that are administrative changes rather than routine activity.
+pub const CHANGE_ACTIONS: [&str; 29] = [
+    "entry.*",
+    "agent.*",
+    "token.*",
+    "grant.*",
+    "governance.*",
+    "operator.*",
+    "key.*",
+    "settings.*",
+    "witnesses.*",
+    "server.*",
+    "authority.*",
+    "replacement.*",
+    "trust-domain-key.*",
+    "cluster.*",
+    "backup.*",
+    "request.*",
+    "approvals.*",
+    "authenticator.*",
+    "policy.*",
+    "federation.*",
+    "issuer.*",
+    "delegation.*",
+    "secret.create",
+    "secret.rotate",
+    "secret.update",
+    "secret.delete",
+    "secret.allow",
+    "secret.withdraw",
+    "incident.*",
+];
+
+/// Parses a serial number such as `0A:1B`, `0x0a1b` or `serial=A1B`, and strips its leading zeros.
+pub fn parse_serial(text: &str) -> Option<Vec<u8>> {
+    let text = text.trim().to_ascii_lowercase();
+    let text = text.strip_prefix("serial=").unwrap_or(&text);
+    let text = text.strip_prefix("0x").unwrap_or(text);
+    let digits: String = text.chars().filter(|c| !matches!(c, ':' | ' ')).collect();
+    let even = if digits.len().is_multiple_of(2) {
+        ""
+    } else {
+        "0"
+    };
+    let bytes = hex::decode(format!("{even}{digits}")).ok()?;
+    Some(trim_serial(&bytes).to_vec()).filter(|serial| !serial.is_empty())
+}
+
+/// Calls `on_leaf` for each leaf in a period that is visible to the caller, including erased leaves.
+pub async fn read_leaves_between(
+    time_range: Range<Timestamp>,
+    channel: &Channel,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let query = wire::SearchRequest {
+        since_ms: time_range.start.unix_millis(),
+        until_ms: time_range.end.unix_millis(),
+        ..wire::SearchRequest::default()
+    };
+    full_scan::scan_leaves(
+        audit_client(channel),
+        query,
+        Consistency::default(),
+        on_leaf,
+    )
+    .await
+}
+
+/// Calls `on_leaf` for each matching leaf.
+pub async fn search_leaves(
+    client: Client,
+    query: wire::SearchRequest,
+    consistency: Consistency,
+    on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    search_leaves_with_notice(client, query, consistency, || {}, on_leaf).await
+}
+
+/// Like [`search_leaves`], but calls `before_full_scan` if the search is going to be slow.
+pub async fn search_leaves_with_notice(
+    mut client: Client,
+    query: wire::SearchRequest,
+    consistency: Consistency,
+    before_full_scan: fn(),
+    mut on_leaf: impl FnMut(wire::Leaf) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let failed = |status: tonic::Status| {
+        consistency.add_no_quorum_hint(Failure::from_status("search the log", &status))
+    };
+    let started = async {
+        let mut stream = client
+            .search(consistency.to_request(query.clone()))
+            .await?
+            .into_inner();
+        let first = stream.message().await?;
+        Ok((stream, first))
+    };
+    let (mut stream, mut next) = match started.await {
+        Ok(started) => started,
+        Err(status) if lacks_index(&status) => {
+            before_full_scan();
+            return full_scan::scan_leaves(client, query, consistency, on_leaf).await;
+        }
+        Err(status) => return Err(failed(status)),
+    };
+    while let Some(message) = next {
+        for bytes in &message.leaves {
+            on_leaf(leaf::decode_search_result(bytes)?)?;
+        }
+        next = stream.message().await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Older servers have no index, and a new server may still be building it.
+fn lacks_index(status: &tonic::Status) -> bool {
+    let is_building = status.message().contains(&code::NOT_READY.to_string());
+    status.code() == Code::Unimplemented || status.code() == Code::Unavailable && is_building
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_serial_number_is_read_as_other_programs_print_it() {
+        let wanted = vec![0x0a, 0x1b, 0x2c];
+        for text in [
+            "0a1b2c",
+            "0A:1B:2C",
+            "0x0a1b2c",
+            "serial=0A1B2C",
+            "a1b2c",
+            "000a1b2c",
+        ] {
+            assert_eq!(parse_serial(text).unwrap(), wanted, "{text}");
+        }
+        for text in ["", "no", "0x", "00", "12 34 g"] {
+            assert!(parse_serial(text).is_none(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! Verifies the whole log of a running server.
+
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_proto::mintmark::audit::v1 as wire;
+use mintmark_state::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
+use mintmark_tlog::checkpoint::Checkpoint;
+use mintmark_tlog::tree::{Frontier, Hash};
+
+use crate::leaf;
+use crate::log_key::parse_verifier_key;
+use crate::server::Client;
+use crate::witness_quorum::{Cosigner, WitnessQuorum};
+
+/// A server's log whose leaves match its checkpoint and its replicated state.
+#[derive(Debug)]
+pub struct VerifiedServerLog {
+    pub origin: String,
+    pub vkey: String,
+    /// False if the key came from the server itself.
+    pub vkey_given: bool,
+    pub leaves: u64,
+    /// Number of leaves for which only the hash could be verified, because they are erased or lost.
+    pub only_hashes: u64,
+    /// Number of those that disk damage has destroyed.
+    pub lost: u64,
+    pub root: Hash,
+    pub checkpoint_size: u64,
+    pub witnesses: Option<Vec<Cosigner>>,
+}
+
+/// Recomputes the tree from all leaves, and checks it against the signed checkpoint and the root reported by the
+/// server.
+pub async fn verify_server_log(
+    mut client: Client,
+    vkey: Option<String>,
+    quorum: &WitnessQuorum,
+    consistency: Consistency,
+) -> Result<VerifiedServerLog, Failure> {
+    let request = wire::GetCheckpointRequest {};
+    let checkpoint = consistency
+        .send_request("get the checkpoint", request, |request| {
+            client.get_checkpoint(request)
+        })
+        .await?;
+    // Query after the checkpoint so that the log is at least as long, and on the same server so that it is as fresh.
+    let info = send_request(
+        "read the log",
+        client.get_log_info(wire::GetLogInfoRequest {}),
+    )
+    .await?;
+    let vkey = vkey.or_else(|| quorum.log_key().map(ToString::to_string));
+    let vkey_given = vkey.is_some();
+    let vkey = vkey.unwrap_or_else(|| info.vkey.clone());
+    let verifier = parse_verifier_key(&vkey)?;
+    let signed = Checkpoint::open(&checkpoint.note, &verifier)
+        .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
+    if signed.origin != info.origin {
+        return Err(
+            broken("the checkpoint is of another log").with_reason(format!(
+                "it is of {}, the server writes {}",
+                signed.origin, info.origin
+            )),
+        );
+    }
+    let witnesses = quorum.check(&checkpoint.note, &verifier)?;
+    let rebuilt = rebuild(client, &info, &signed).await?;
+    rebuilt.compare("the server's replicated state", &info.root)?;
+    let tree = &rebuilt.leaves;
+    Ok(VerifiedServerLog {
+        origin: info.origin,
+        vkey,
+        vkey_given,
+        leaves: tree.size(),
+        only_hashes: rebuilt.only_hashes,
+        lost: rebuilt.lost,
+        root: tree.root(),
+        checkpoint_size: signed.size,
+        witnesses,
+    })
+}
+
+/// Two trees: one computed from the leaves, and one from the hashes stored with them.
+#[derive(Default)]
+struct RebuiltTrees {
+    leaves: Frontier,
+    recorded: Frontier,
+    altered: Option<u64>,
+    only_hashes: u64,
+    lost: u64,
+}
+
+async fn rebuild(
+    mut client: Client,
+    info: &wire::LogInfo,
+    signed: &Checkpoint,
+) -> Result<RebuiltTrees, Failure> {
+    let mut rebuilt = RebuiltTrees::default();
+    let request = wire::TailRequest {
+        start: 0,
+        follow: false,
+        limit: info.size,
+        from_end: false,
+    };
+    let mut stream = send_request("read the log", client.tail(request)).await?;
+    while rebuilt.leaves.size() < info.size {
+        let message = stream.message().await;
+        let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
+        let Some(message) = message else { break };
+        if message.first_index != rebuilt.leaves.size() {
+            return Err(partial());
+        }
+        for (position, bytes) in message.leaves.iter().enumerate() {
+            rebuilt.push(bytes, message.leaf_hashes.get(position))?;
+            if rebuilt.leaves.size() == signed.size {
+                rebuilt.compare("the signed checkpoint", &signed.root)?;
+            }
+        }
+    }
+    let size = rebuilt.leaves.size();
+    let promised = info.size.max(signed.size);
+    if size == 0 && promised > 0 {
+        return Err(partial());
+    }
+    if size < promised {
+        return Err(broken(&format!("the log ends before leaf {size}"))
+            .with_reason(format!("the server says it has {promised} leaves")));
+    }
+    Ok(rebuilt)
+}
+
+impl RebuiltTrees {
+    fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
+        let index = self.leaves.size();
+        leaf::read_leaf_at(index, leaf).map_err(|e| {
+            broken(&format!("leaf {index} breaks the log")).with_reason(e.to_string())
+        })?;
+        // Only the hash remains of an erased leaf.
+        let hash = stored_hash(leaf);
+        self.only_hashes += u64::from(is_erased(leaf));
+        self.lost += u64::from(is_lost_leaf_placeholder(leaf));
+        let recorded = recorded
+            .and_then(|h| Hash::try_from(h.as_slice()).ok())
+            .unwrap_or(hash);
+        if recorded != hash && self.altered.is_none() {
+            self.altered = Some(index);
+        }
+        self.leaves.push(hash);
+        self.recorded.push(recorded);
+        Ok(())
+    }
+
+    /// Compares the tree with a root. If the stored hashes match the root but the leaves do not, the first leaf that
+    /// differs from its stored hash is reported as altered.
+    fn compare(&self, whose: &str, root: &[u8]) -> Result<(), Failure> {
+        let computed = self.leaves.root();
+        if computed.as_slice() == root {
+            return Ok(());
+        }
+        let what = match self
+            .altered
+            .filter(|_| self.recorded.root().as_slice() == root)
+        {
+            Some(index) => format!("leaf {index} is not the one in the log"),
+            None => format!("the first {} leaves are not the log", self.leaves.size()),
+        };
+        Err(broken(&what).with_reason(format!(
+            "computed root {}, {whose} has {}",
+            hex::encode(computed),
+            hex::encode(root)
+        )))
+    }
+}
+
+/// The error for a caller with a scoped role, who sees only part of the log. It does not indicate tampering.
+fn partial() -> Failure {
+    Failure::new("MM-3603", Exit::Denied, "you see only a part of the log")
+}
+
+fn broken(what: &str) -> Failure {
+    Failure::new("MM-3501", Exit::Unhealthy, what).with_next_step(
+        "keep a copy of the server's data before anything else, and compare with other servers",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_tlog::tree::leaf_hash;
+    use prost::Message as _;
+
+    use super::*;
+
+    fn leaf(index: u64) -> Vec<u8> {
+        wire::Leaf {
+            version: 1,
+            index,
+            ..Default::default()
+        }
+        .encode_to_vec()
+    }
+
+    fn rebuilt(altered: Option<u64>) -> (RebuiltTrees, Hash) {
+        let mut honest = Frontier::new();
+        let mut rebuilt = RebuiltTrees::default();
+        for index in 0..5 {
+            let original = leaf(index);
+            let hash = leaf_hash(&original);
+            honest.push(hash);
+            let shown = if altered == Some(index) {
+                wire::Leaf {
+                    version: 1,
+                    index,
+                    action: "x".into(),
+                    ..Default::default()
+                }
+                .encode_to_vec()
+            } else {
+                original
+            };
+            rebuilt.push(&shown, Some(&hash.to_vec())).unwrap();
+        }
+        (rebuilt, honest.root())
+    }
+
+    #[test]
+    fn erased_and_lost_leaves_are_counted() {
+        use mintmark_state::erased::{erase_leaf_content, lost_leaf_placeholder};
+        let (mut rebuilt, _) = rebuilt(None);
+        let erased = erase_leaf_content(&leaf(5)).unwrap();
+        for placeholder in [erased, lost_leaf_placeholder(6, 0, leaf_hash(&leaf(6)))] {
+            rebuilt.push(&placeholder, None).unwrap();
+        }
+        assert_eq!((rebuilt.only_hashes, rebuilt.lost), (2, 1));
+    }
+
+    #[test]
+    fn an_untouched_log_verifies() {
+        let (rebuilt, root) = rebuilt(None);
+        assert!(rebuilt.compare("x", &root).is_ok());
+        assert!(
+            rebuilt
+                .compare("x", &[0; 32])
+                .unwrap_err()
+                .to_string()
+                .contains("first 5 leaves")
+        );
+    }
+
+    #[test]
+    fn an_altered_leaf_is_named() {
+        for index in 0..5 {
+            let (rebuilt, root) = rebuilt(Some(index));
+            let failure = rebuilt.compare("x", &root).unwrap_err().to_string();
+            assert!(
+                failure.contains(&format!("leaf {index} is not")),
+                "{failure}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_leaf_at_the_wrong_place_is_named() {
+        let mut rebuilt = RebuiltTrees::default();
+        rebuilt.push(&leaf(0), None).unwrap();
+        assert!(
+            rebuilt
+                .push(&leaf(2), None)
+                .unwrap_err()
+                .to_string()
+                .contains("leaf 1")
+        );
+    }
+}
