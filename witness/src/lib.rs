@@ -1,6 +1,10 @@
-//! TODO
+//! A witness, which cosigns the checkpoints of other clusters' audit logs after verifying that they are append-only.
+//!
+//! Only one process may use a directory, because two with different checkpoints could cosign conflicting histories. See
+//! `witness_store` for the state and `cosigner` for the protocol.
 
-#![allow(
-    missing_docs,
-    reason = "only this repository uses the crate: comments say what a name cannot"
-)]
+mod cosigner;
+mod server;
+mod witness_store;
+
+pub use self::server::Witness;

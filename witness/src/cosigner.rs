@@ -14,6 +14,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bytes::Bytes;
 use http::{StatusCode, header};
+use mintmark_client::context::ClientContext;
+use mintmark_client::failure::Failure;
 use mintmark_runtime::caller_log::CallerLogLimiter;
 use mintmark_runtime::host::Host;
 use mintmark_tlog::Checkpoint;
@@ -23,11 +25,9 @@ use mintmark_tlog::witness::{
     AddCheckpoint, CosignRefusal, REQUEST_LENGTH_MAX, TREE_SIZE_CONTENT_TYPE,
 };
 
-use super::witness_store::{
+use crate::witness_store::{
     EvidenceKind, SaveEvidenceOutcome, Signers, WitnessStore, log_name_hash,
 };
-use crate::context::Context;
-use crate::failure::Failure;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -95,7 +95,7 @@ impl CosignerService {
         witness_store: WitnessStore,
         logs: BTreeMap<String, Vec<NoteVerifier>>,
         name: Option<&str>,
-        context: &Context,
+        context: &ClientContext,
     ) -> Result<Self, Failure> {
         let signers = witness_store.signers(name, context)?;
         let [signer, _] = &signers;

@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
+use mintmark_client::context::ClientContext;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_runtime::disk::{Disk, DiskLock, MODE_DIRECTORY, MODE_SECRET};
 use mintmark_tlog::Checkpoint;
 use mintmark_tlog::cosignature::{WitnessKey, WitnessSigner};
 use mintmark_tlog::note::SignedNote;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 const KEY: &str = "witness.key";
 const LOCK: &str = "lock";
@@ -69,7 +68,7 @@ fn damaged(path: &Path, why: impl Into<String>) -> Failure {
 
 impl WitnessStore {
     /// Creates the directory if necessary and locks it.
-    pub fn open(folder: &Path, context: &Context) -> Result<Self, Failure> {
+    pub fn open(folder: &Path, context: &ClientContext) -> Result<Self, Failure> {
         context.make_directory(folder, MODE_DIRECTORY)?;
         let lock = context.host.disk.lock_exclusive(&folder.join(LOCK));
         let lock = lock.map_err(|error| match error.kind() {
@@ -104,7 +103,7 @@ impl WitnessStore {
     }
 
     /// Loads the Ed25519 and ML-DSA-44 key pairs, generating them under `name` on first start.
-    pub fn signers(&self, name: Option<&str>, context: &Context) -> Result<Signers, Failure> {
+    pub fn signers(&self, name: Option<&str>, context: &ClientContext) -> Result<Signers, Failure> {
         let path = self.folder.join(KEY);
         let Some(text) = self.read(&path)? else {
             return self.new_signers(&path, name, context);
@@ -124,7 +123,7 @@ impl WitnessStore {
         &self,
         path: &Path,
         name: Option<&str>,
-        context: &Context,
+        context: &ClientContext,
     ) -> Result<Signers, Failure> {
         let names = self.disk.list(&self.folder).unwrap_or_default();
         if names.iter().any(|name| name.ends_with(CHECKPOINT)) {

@@ -1,12 +1,11 @@
 use std::path::Path as FilePath;
 
+use mintmark_client::connect::ConnectArgs;
 use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_tlog::note::{NoteSigner, SignedNote};
 use mintmark_tlog::{Frontier, leaf_hash};
 
 use super::*;
-use crate::connect::ConnectArgs;
-use crate::output::{Output, OutputFormat};
 
 const LOG: &str = "example.org/audit/1";
 
@@ -42,10 +41,9 @@ fn request(old: u64, leaves: &[u8]) -> String {
     request.to_string()
 }
 
-fn context() -> Context {
-    Context {
+fn context() -> ClientContext {
+    ClientContext {
         host: Host::os(),
-        output: Output::new(OutputFormat::Json),
         args: ConnectArgs::default(),
     }
 }
