@@ -4,18 +4,24 @@
 //! Data goes to stdout, and progress, notes and errors go to stderr. IDs are shortened and tables fitted to the width
 //! only on a terminal; a pipe receives the full output.
 
+mod record;
+mod value;
+
 use std::borrow::Cow;
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
 
 use anstyle::{AnsiColor, Style};
 use comfy_table::{ContentArrangement, Table, presets};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::{is_terminal_control, print_note, print_styled_note, visible};
 use serde::Serialize;
 use terminal_size::terminal_size_of;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-use mintmark_client::failure::{Exit, Failure};
+pub use self::record::{Field, Record};
+use self::value::Value;
 use crate::short_ids::shorten_ids;
 
 /// Style of the error prefix, matching clap's errors.
@@ -40,18 +46,6 @@ pub enum OutputFormat {
     Json,
     /// YAML, with the same fields as JSON.
     Yaml,
-}
-
-/// An item that can be printed as a table row.
-pub trait TableRow: Serialize {
-    /// Returns the uppercase column titles. `wide` may append more.
-    fn column_titles(wide: bool) -> Vec<&'static str>;
-    /// Returns one cell per column.
-    fn cells(&self, wide: bool) -> Vec<String>;
-    /// Whether commands accept ID suffixes for this type, so that terminals can show shortened IDs.
-    fn has_short_ids() -> bool {
-        false
-    }
 }
 
 /// Prints data in the chosen format.
@@ -89,27 +83,41 @@ impl Output {
     }
 
     /// Prints a list. In human-readable formats, an empty list prints a note on stderr.
-    pub fn print_list<T: TableRow>(self, items: &[T], item_kind: &str) -> Result<(), Failure> {
+    pub fn print_records(
+        self,
+        records: impl IntoIterator<Item = Record>,
+        item_kind: &str,
+    ) -> Result<(), Failure> {
+        self.print_list(&mut records.into_iter(), item_kind)
+    }
+
+    /// Consumes one record at a time, because a list may have 100,000 items.
+    fn print_list(
+        self,
+        records: &mut dyn Iterator<Item = Record>,
+        item_kind: &str,
+    ) -> Result<(), Failure> {
+        let mut records = records.peekable();
         match self.format {
-            OutputFormat::Json => self.json_pretty(&items),
-            OutputFormat::Yaml => self.yaml(&items),
+            OutputFormat::Json | OutputFormat::Yaml => {
+                let values: Result<Vec<_>, _> = records.map(|record| Value::of(&record)).collect();
+                self.print_structured(&values.map_err(|e| unprintable(&e))?)
+            }
             OutputFormat::Name => {
-                let ids = items
-                    .iter()
-                    .filter_map(|item| item.cells(false).into_iter().next());
-                let ids: Vec<String> = ids.map(|id| visible(&id).into_owned()).collect();
+                let ids = records.filter_map(|record| record.columns(false).next());
+                let ids: Vec<String> = ids.map(|(_, id)| visible(&id).into_owned()).collect();
                 if ids.is_empty() {
                     return Ok(());
                 }
                 print(&ids.join("\n"))
             }
             OutputFormat::Table | OutputFormat::Wide => {
-                if items.is_empty() {
+                if records.peek().is_none() {
                     print_note(&format!("no {item_kind}"));
                     return Ok(());
                 }
                 let wide = self.format == OutputFormat::Wide;
-                let text = self.table(items, terminal_width().filter(|_| !wide));
+                let text = self.table(records, terminal_width().filter(|_| !wide));
                 match text.split_once('\n').filter(|_| self.headers) {
                     Some((titles, rows)) => print(&format!("{TITLES}{titles}{TITLES:#}\n{rows}")),
                     None => print(&text),
@@ -119,7 +127,7 @@ impl Output {
     }
 
     /// Renders a table, fitted to `width` if given.
-    fn table<T: TableRow>(self, items: &[T], width: Option<u16>) -> String {
+    fn table(self, records: impl Iterator<Item = Record>, width: Option<u16>) -> String {
         let wide = self.format == OutputFormat::Wide;
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -128,19 +136,15 @@ impl Output {
             table.set_content_arrangement(ContentArrangement::Dynamic);
             table.set_width(width);
         }
-        if self.headers {
-            table.set_header(T::column_titles(wide));
-        }
-        let has_short_ids = width.is_some() && T::has_short_ids();
-        for item in items {
-            let cells = item
-                .cells(wide)
-                .into_iter()
-                .map(|cell| match has_short_ids {
-                    true => visible(&shorten_ids(&cell)).into_owned(),
-                    false => visible(&cell).into_owned(),
-                });
-            table.add_row(cells);
+        for (index, record) in records.enumerate() {
+            let (titles, mut cells): (Vec<_>, Vec<_>) = record.columns(wide).unzip();
+            if index == 0 && self.headers {
+                table.set_header(titles);
+            }
+            if width.is_some() && record.has_short_ids() {
+                cells = cells.iter().map(|cell| shorten_ids(cell)).collect();
+            }
+            table.add_row(cells.iter().map(|cell| visible(cell).into_owned()));
         }
         trimmed(&table)
     }
@@ -153,36 +157,15 @@ impl Output {
         }
     }
 
-    /// Prints one item, using `fields` for human-readable formats.
-    pub fn print_item<T: Serialize>(
-        self,
-        item: &T,
-        fields: &[(&str, String)],
-    ) -> Result<(), Failure> {
+    /// Prints one result. Human-readable formats show the detail view.
+    pub fn print_record(self, record: &Record) -> Result<(), Failure> {
         match self.format {
-            OutputFormat::Json => self.json_pretty(item),
-            OutputFormat::Yaml => self.yaml(item),
-            OutputFormat::Name => fields
-                .first()
-                .map_or(Ok(()), |(_, value)| print(&visible(value))),
-            OutputFormat::Table | OutputFormat::Wide => {
-                let width = fields
-                    .iter()
-                    .map(|(name, _)| name.chars().count())
-                    .max()
-                    .unwrap_or(0);
-                let mut text = String::new();
-                for (name, value) in fields {
-                    for (index, line) in visible(value).lines().enumerate() {
-                        let label = if index == 0 { *name } else { "" };
-                        text.push_str(&format!("{label:<width$}  {line}\n"));
-                    }
-                    if value.is_empty() {
-                        text.push_str(&format!("{name:<width$}  -\n"));
-                    }
-                }
-                print(text.trim_end_matches('\n'))
-            }
+            OutputFormat::Json | OutputFormat::Yaml => self.print_structured(record),
+            OutputFormat::Name => match record.lines().next() {
+                Some((_, text)) => print(&visible(&text)),
+                None => Ok(()),
+            },
+            OutputFormat::Table | OutputFormat::Wide => print(&detail_view(record)),
         }
     }
 
@@ -206,8 +189,8 @@ impl Output {
     /// Prints a value with no table form as JSON or YAML.
     pub fn print_structured<T: Serialize>(self, value: &T) -> Result<(), Failure> {
         match self.format {
-            OutputFormat::Yaml => self.yaml(value),
-            _ => self.json_pretty(value),
+            OutputFormat::Yaml => print(&yaml(value)?),
+            _ => print(&json(value)?),
         }
     }
 
@@ -229,14 +212,21 @@ impl Output {
     pub fn print_raw(self, text: &str) -> Result<(), Failure> {
         print(text.trim_end_matches('\n'))
     }
+}
 
-    fn json_pretty<T: Serialize>(self, value: &T) -> Result<(), Failure> {
-        print(&json(value)?)
+fn detail_view(record: &Record) -> String {
+    let lines: Vec<_> = record.lines().collect();
+    let widths = lines.iter().map(|(label, _)| label.chars().count());
+    let width = widths.max().unwrap_or(0);
+    let mut view = String::new();
+    for (label, text) in &lines {
+        let text = if text.is_empty() { "-" } else { text };
+        for (index, line) in visible(text).lines().enumerate() {
+            let label = if index == 0 { *label } else { "" };
+            view.push_str(&format!("{label:<width$}  {line}\n"));
+        }
     }
-
-    fn yaml<T: Serialize>(self, value: &T) -> Result<(), Failure> {
-        print(&yaml(value)?)
-    }
+    view.trim_end_matches('\n').to_owned()
 }
 
 fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
@@ -247,7 +237,7 @@ fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
 fn yaml<T: Serialize>(value: &T) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| unprintable(&e))?;
     // Unquoted YAML scalars cannot escape control characters. Fall back to JSON, which can and is valid YAML.
-    if text.contains(|c| !matches!(c, '\n' | '\t') && is_command(c)) {
+    if text.contains(|c| !matches!(c, '\n' | '\t') && is_terminal_control(c)) {
         return json(value);
     }
     Ok(text.trim_end().to_owned())
@@ -255,23 +245,18 @@ fn yaml<T: Serialize>(value: &T) -> Result<String, Failure> {
 
 /// Escapes terminal control characters in JSON. The serializer escapes only the C0 range.
 fn escaped(json: &str) -> Cow<'_, str> {
-    if !json.contains(|c| c != '\n' && is_command(c)) {
+    if !json.contains(|c| c != '\n' && is_terminal_control(c)) {
         return Cow::Borrowed(json);
     }
     let mut text = String::with_capacity(json.len());
     for c in json.chars() {
-        if c != '\n' && is_command(c) {
+        if c != '\n' && is_terminal_control(c) {
             text.push_str(&format!("\\u{:04x}", u32::from(c)));
         } else {
             text.push(c);
         }
     }
     Cow::Owned(text)
-}
-
-/// Prints a message on stderr. Write errors are ignored, and affect neither the command nor its exit code.
-pub fn print_note(text: &str) {
-    print_styled_note(&visible(text));
 }
 
 /// Suppresses repeats of the same warning while an operation is being retried.
@@ -301,43 +286,6 @@ pub fn print_error(text: &str) {
         Some((code, what)) => print_styled_note(&format!("{ERROR}{code}:{ERROR:#}{what}")),
         None => print_styled_note(&text),
     }
-}
-
-/// Prints trusted, styled text on stderr, with colour if the terminal supports it.
-pub fn print_styled_note(text: &str) {
-    let _ = writeln!(anstream::stderr(), "{text}");
-}
-
-/// Escapes characters that would move the cursor, change colours or reverse text direction. Process and identity names
-/// are untrusted and may contain them.
-fn visible(text: &str) -> Cow<'_, str> {
-    if text.contains(|c| c != '\n' && is_command(c)) {
-        return Cow::Owned(
-            text.split('\n')
-                .map(to_one_line)
-                .collect::<Vec<_>>()
-                .join("\n"),
-        );
-    }
-    Cow::Borrowed(text)
-}
-
-/// Escapes control characters, including newlines.
-pub fn to_one_line(text: &str) -> String {
-    let mut line = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_command(c) {
-            line.extend(c.escape_default());
-        } else {
-            line.push(c);
-        }
-    }
-    line
-}
-
-/// Returns true for control and bidirectional formatting characters.
-fn is_command(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Waits until the reader closes the output pipe, which an idle command would otherwise notice only on its next write.
@@ -402,44 +350,72 @@ fn unwritable(error: &std::io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_client::notice::to_one_line;
+
     use super::*;
+    use crate::record;
 
-    #[derive(Serialize)]
-    struct Fruit {
-        name: String,
-        seeds: u32,
-    }
-
-    impl TableRow for Fruit {
-        fn column_titles(wide: bool) -> Vec<&'static str> {
-            if wide {
-                vec!["NAME", "SEEDS"]
-            } else {
-                vec!["NAME"]
-            }
+    fn fruit() -> Record {
+        #[derive(Serialize)]
+        struct Origin {
+            region: &'static str,
+            altitude: i32,
         }
-        fn cells(&self, wide: bool) -> Vec<String> {
-            let mut cells = vec![self.name.clone()];
-            if wide {
-                cells.push(self.seeds.to_string());
-            }
-            cells
+        record! {
+            "name": "quince" => column("NAME"), label("fruit");
+            "seeds": 10 => wide("SEEDS");
+            "uses": ["jam", "tea"] => column("USES"), label("uses");
+            "picked": None::<String> => column("PICKED"), label("picked");
+            "sold": None::<String> => optional, column("SOLD"), or("never");
+            "ripe": false => omit_empty, label("ripe"), text("not yet");
+            "note": "" => optional, optional_label("note");
+            _: Origin { region: "coast", altitude: -2 } => flatten;
+            "tree": record! { "rows": 0; "age": 1.5 };
+            _: "wait" => label("next");
         }
     }
 
     #[test]
-    fn a_row_has_as_many_cells_as_titles() {
-        let fruit = Fruit {
-            name: "quince".into(),
-            seeds: 10,
-        };
-        for wide in [false, true] {
-            assert_eq!(Fruit::column_titles(wide).len(), fruit.cells(wide).len());
-        }
+    fn json_and_yaml_keep_the_order_of_keys_and_omit_only_what_is_marked() {
+        assert_eq!(
+            serde_json::to_string(&fruit()).unwrap(),
+            r#"{"name":"quince","seeds":10,"uses":["jam","tea"],"picked":null,"note":"","region":"coast","altitude":-2,"tree":{"rows":0,"age":1.5}}"#
+        );
+        let text = yaml(&fruit()).unwrap();
+        assert!(text.starts_with("name: quince\nseeds: 10\n"), "{text}");
+        assert!(text.ends_with("tree:\n  rows: 0\n  age: 1.5"), "{text}");
     }
 
     #[test]
-    fn what_others_wrote_commands_no_terminal() {
+    fn wide_columns_follow_the_others() {
+        let table = |format| Output::new(format).table([fruit()].into_iter(), None);
+        assert_eq!(
+            table(OutputFormat::Table),
+            "NAME    USES     PICKED  SOLD\nquince  jam,tea  -       never"
+        );
+        assert_eq!(
+            table(OutputFormat::Wide),
+            "NAME    USES     PICKED  SOLD   SEEDS\nquince  jam,tea  -       never  10"
+        );
+    }
+
+    #[test]
+    fn the_detail_view_has_a_line_for_each_label_and_list_item() {
+        assert_eq!(
+            detail_view(&fruit()),
+            "fruit   quince\nuses    jam\n        tea\npicked  -\nripe    not yet\nnext    wait"
+        );
+    }
+
+    #[test]
+    fn a_value_that_cannot_be_serialized_is_an_error() {
+        let pairs = std::collections::BTreeMap::from([((1, 2), 3)]);
+        let failure = json(&record! { "pairs": pairs }).unwrap_err();
+        assert!(failure.to_string().contains("MM-3002"), "{failure}");
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
         let text = "/tmp/\u{1b}[2J\u{202e}x\nnext\u{7}";
         assert_eq!(visible(text), "/tmp/\\u{1b}[2J\\u{202e}x\nnext\\u{7}");
         assert_eq!(to_one_line("a\nb"), "a\\nb");
@@ -447,43 +423,31 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_commands_no_terminal_in_json_and_yaml_and_arrives_as_it_was() {
+    fn json_and_yaml_escape_control_characters_without_changing_the_value() {
         let name = "/tmp/\u{9b}2J\u{202e}x\u{7f}\u{1b}";
-        let fruit = || Fruit {
-            name: name.into(),
-            seeds: 1,
-        };
+        let fruit = || record! { "name": name; "seeds": 1 };
         for text in [json(&fruit()).unwrap(), yaml(&fruit()).unwrap()] {
-            assert!(!text.contains(|c| c != '\n' && is_command(c)), "{text:?}");
+            assert!(
+                !text.contains(|c| c != '\n' && is_terminal_control(c)),
+                "{text:?}"
+            );
             let read: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
             assert_eq!(read["name"], name);
         }
-        let plain = Fruit {
-            name: "Grüße".into(),
-            seeds: 1,
-        };
+        let plain = record! { "name": "Grüße"; "seeds": 1 };
         assert_eq!(yaml(&plain).unwrap(), "name: Grüße\nseeds: 1");
     }
 
     #[test]
     fn a_terminal_gets_a_table_that_fits_with_the_end_of_long_identifiers() {
-        #[derive(Serialize)]
-        struct Long;
-        impl TableRow for Long {
-            fn column_titles(_wide: bool) -> Vec<&'static str> {
-                vec!["ID", "SPIFFE ID", "SELECTORS"]
-            }
-            fn cells(&self, _wide: bool) -> Vec<String> {
-                let uuid = "0197a3c4-5d6e-8001-92ab-1234deadbeef";
-                let agent = format!("spiffe_id:spiffe://demo.test/spire/agent/join_token/{uuid}");
-                vec![uuid.into(), "spiffe://demo.test/node/dev".into(), agent]
-            }
-            fn has_short_ids() -> bool {
-                true
-            }
-        }
+        let uuid = "0197a3c4-5d6e-8001-92ab-1234deadbeef";
+        let long = record! {
+            "id": uuid => column("ID"), short_ids;
+            "spiffe_id": "spiffe://demo.test/node/dev" => column("SPIFFE ID");
+            "selectors": [format!("spiffe_id:spiffe://demo.test/spire/agent/join_token/{uuid}")] => column("SELECTORS");
+        };
         let output = Output::new(OutputFormat::Table);
-        let text = output.table(&[Long], Some(80));
+        let text = output.table([long.clone()].into_iter(), Some(80));
         assert!(
             text.lines().all(|line| line.chars().count() <= 80),
             "{text}"
@@ -492,7 +456,7 @@ mod tests {
             text.contains("\n…deadbeef  spiffe://demo.test/node/dev  "),
             "{text}"
         );
-        let whole = output.table(&[Long], None);
+        let whole = output.table([long].into_iter(), None);
         assert_eq!(whole.matches("1234deadbeef").count(), 2, "{whole}");
     }
 

@@ -5,19 +5,22 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::grants::list_grants;
+use mintmark_client::notice::print_note;
+use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_proto::mintmark::compliance::v1 as wire;
 use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClient;
 use mintmark_runtime::config::DurationText;
 use serde::Serialize;
 
-use super::grant::{self, EndTime};
-use crate::approvals::send_with_approval;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note};
+use super::grant;
+use super::grant::EndTime;
 
 /// Subcommands of `mintmark access`.
 #[derive(Debug, Subcommand)]
@@ -85,7 +88,7 @@ pub async fn run(command: AccessCommand, context: &Context) -> Result<(), Failur
 
 async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
     let mut client = grant::connect_governance(context).await?;
-    let mut grants = grant::list_grants(&mut client, args.freshness.consistency).await?;
+    let mut grants = list_grants(&mut client, args.freshness.consistency).await?;
     let now = context.now();
     grants.retain(|grant| {
         let has_ended = grant.until.is_some_and(|end| end <= now);
@@ -175,7 +178,7 @@ impl TableRow for ReviewDocument {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_identity::role::OperatorRole;
+    use mintmark_governance::role::OperatorRole;
 
     use super::*;
 

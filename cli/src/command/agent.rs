@@ -1,14 +1,25 @@
 //! `mintmark agent`: runs an agent and manages attested nodes.
 
-mod init;
 mod lookup;
 mod prune;
 
 use std::collections::BTreeMap;
 
 use clap::Subcommand;
-use mintmark_consensus::AGENTS_PER_QUERY_MAX;
+use mintmark_cli_common::agent_presence::{
+    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
+};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
+#[cfg(feature = "daemons")]
+use mintmark_daemon_commands::{agent_init, daemon};
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
@@ -17,19 +28,8 @@ use mintmark_proto::spire::types;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use self::init::InitArgs;
 use self::lookup::find_agent;
 use self::prune::PruneArgs;
-use super::daemon::{self, RunArgs};
-use super::entry::document::spiffe_id_from_wire;
-use crate::agent_presence::{
-    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
-};
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{TableRow, print_note};
 
 /// Number of agents per request.
 const PAGE_SIZE: i32 = 500;
@@ -41,7 +41,11 @@ const PAGES_MAX: usize = 100_000;
 pub enum AgentCommand {
     /// Run a node agent in the foreground.
     #[command(after_help = "Example:\n  mintmark agent run --config /etc/mintmark/agent.toml")]
-    Run(RunArgs),
+    #[cfg(feature = "daemons")]
+    Run(daemon::RunArgs),
+    /// Run a node agent in the foreground.
+    #[cfg(not(feature = "daemons"))]
+    Run(crate::without_daemons::DaemonCommand),
     /// Set up an agent on this machine.
     #[command(after_help = "\
 `mintmark token generate` and `mintmark init` print the whole line. It writes the configuration and starts the agent,
@@ -49,7 +53,11 @@ with systemd where that runs.
 
 Examples:
   mintmark agent init --server ca1.example.org:8081 --trust-domain example.org --pin 5f0c… --token-file -")]
-    Init(InitArgs),
+    #[cfg(feature = "daemons")]
+    Init(agent_init::InitArgs),
+    /// Set up an agent on this machine.
+    #[cfg(not(feature = "daemons"))]
+    Init(crate::without_daemons::DaemonCommand),
     /// List attested nodes.
     #[command(after_help = "Examples:\n  mintmark agent list\n  mintmark agent list -o wide")]
     List(ConsistencyArgs),
@@ -221,8 +229,14 @@ struct AgentActionDocument {
 
 pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure> {
     match command {
+        #[cfg(feature = "daemons")]
         AgentCommand::Run(args) => daemon::run_agent(args, context).await,
-        AgentCommand::Init(args) => init::run(args, context).await,
+        #[cfg(feature = "daemons")]
+        AgentCommand::Init(args) => agent_init::run(args, context).await,
+        #[cfg(not(feature = "daemons"))]
+        AgentCommand::Run(args) => Err(args.refuse("agent run")),
+        #[cfg(not(feature = "daemons"))]
+        AgentCommand::Init(args) => Err(args.refuse("agent init")),
         command => administer(command, context).await.map(|()| 0),
     }
 }

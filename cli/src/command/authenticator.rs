@@ -1,29 +1,30 @@
 //! `mintmark authenticator`: manages the WebAuthn authenticators used for approvals.
 //!
 //! The private key never leaves the authenticator. The browser only loads the cluster's page
-//! (`ca_server::approval_page`) and returns the assertion signed for this operator. Approving is in `request`.
+//! (`mintmark_pages`) and returns the assertion signed for this operator. Approving is in `request`.
 
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ca_server::code;
 use clap::{Args, Subcommand};
+use mintmark_cli_common::browser;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::{connect_approvals, send_with_approval};
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::remote::callback::BrowserCallback;
+use mintmark_client::remote::session::signed_in_identity;
+use mintmark_client::time_format::format_unix_millis;
+use mintmark_governance::webauthn::der_to_fixed_width_signature;
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::webauthn::der_to_fixed_width_signature;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use serde::Serialize;
 
 use super::login;
-use crate::approvals::{connect_approvals, send_with_approval};
-use crate::browser;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note};
-use crate::remote::callback::BrowserCallback;
-use crate::remote::session::signed_in_identity;
-use crate::time_format::format_unix_millis;
 
 /// How long to wait for the user to finish in the browser.
 pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -3,6 +3,12 @@
 mod rotate;
 
 use clap::{Subcommand, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::{Failure, invalid_response_error};
+use mintmark_client::remote::session::is_session_signed_by_revoked_authority;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -11,13 +17,7 @@ use mintmark_proto::mintmark::state::v1::AuthorityState as Life;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_with_approval;
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::failure::{Failure, invalid_response_error};
-use crate::output::TableRow;
-use crate::remote::session::is_session_signed_by_revoked_authority;
 
 /// Subcommands of `mintmark authority`.
 #[derive(Debug, Subcommand)]
@@ -344,7 +344,7 @@ fn after_own_revocation(authority: &state::Authority) -> String {
 fn kind_name(kind: state::AuthorityKind) -> &'static str {
     match kind {
         state::AuthorityKind::Unspecified => "unknown",
-        kind => ca_server::state::authority_kind_name(kind),
+        kind => mintmark_state::authority_kind_name(kind),
     }
 }
 

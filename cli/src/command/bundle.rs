@@ -1,21 +1,16 @@
 //! `mintmark bundle`: the trust bundle.
 
 use clap::{Subcommand, ValueEnum};
+use mintmark_cli_common::bundle::{fetch_bundle, fetch_foreign_bundle, to_pem, unreadable_bundle};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::failure::Failure;
+use mintmark_governance::openid::OpenIdKeySet;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::openid::OpenIdKeySet;
 use mintmark_identity::pem;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::spire::bundle as wire;
-use mintmark_proto::spire::bundle::bundle_client::BundleClient;
-use mintmark_proto::spire::types;
 use serde::Serialize;
-use tonic::transport::Channel;
-
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::OutputFormat;
 
 /// PEM label of a SubjectPublicKeyInfo (RFC 7468 section 13).
 const PUBLIC_KEY: &str = "PUBLIC KEY";
@@ -70,7 +65,7 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
         (BundleFormat::Pem, _) => context.output.print_raw(&to_pem(&bundle)),
         (BundleFormat::Spiffe, OutputFormat::Yaml) => {
             let document: serde_json::Value =
-                serde_json::from_slice(&bundle.to_document()).map_err(|e| unreadable(&e))?;
+                serde_json::from_slice(&bundle.to_document()).map_err(|e| unreadable_bundle(&e))?;
             context.output.print_structured(&document)
         }
         (BundleFormat::Jwks, OutputFormat::Yaml) => context
@@ -78,7 +73,9 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
             .print_structured(&OpenIdKeySet::from(&bundle)),
         (BundleFormat::Jwks, _) => {
             let keys = serde_json::to_string(&OpenIdKeySet::from(&bundle));
-            context.output.print_raw(&keys.map_err(|e| unreadable(&e))?)
+            context
+                .output
+                .print_raw(&keys.map_err(|e| unreadable_bundle(&e))?)
         }
         // The document is already JSON.
         (BundleFormat::Spiffe, _) => context
@@ -133,41 +130,4 @@ impl BundleDocument {
             pem: to_pem(bundle),
         }
     }
-}
-
-/// Fetches the bundle of the server's own trust domain.
-pub async fn fetch_bundle(channel: Channel) -> Result<Bundle, Failure> {
-    let mut client = BundleClient::new(channel);
-    let asked = wire::GetBundleRequest { output_mask: None };
-    let bundle = send_request("get the bundle", client.get_bundle(asked)).await?;
-    from_wire(&bundle)
-}
-
-/// Fetches the latest known bundle of a federated trust domain.
-async fn fetch_foreign_bundle(
-    channel: Channel,
-    trust_domain: &TrustDomain,
-) -> Result<Bundle, Failure> {
-    let mut client = BundleClient::new(channel);
-    let asked = wire::GetFederatedBundleRequest {
-        trust_domain: trust_domain.to_string(),
-        output_mask: None,
-    };
-    let operation = format!("get the bundle of {trust_domain}");
-    let bundle = send_request(&operation, client.get_federated_bundle(asked)).await?;
-    from_wire(&bundle)
-}
-
-pub fn from_wire(bundle: &types::Bundle) -> Result<Bundle, Failure> {
-    Bundle::try_from(bundle).map_err(|e| unreadable(&e))
-}
-
-fn unreadable(cause: &dyn std::error::Error) -> Failure {
-    let what = "the server's bundle cannot be read";
-    Failure::new("MM-3301", Exit::Failure, what).with_cause(cause)
-}
-
-/// Encodes the X.509 authorities of a bundle as PEM.
-pub fn to_pem(bundle: &Bundle) -> String {
-    pem::encode_certificates(bundle.x509.iter().map(|anchor| &anchor.certificate))
 }

@@ -1,30 +1,28 @@
 //! `mintmark cluster`: members, roles, settings and authorities.
 
-mod recover;
 mod removal;
 mod settings;
 mod witnesses;
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::Failure;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_client::upgrade::UpgradeProgress;
+#[cfg(feature = "daemons")]
+use mintmark_daemon_commands::{backup, recover};
+use mintmark_doctor::cluster_probe::{CommitOutcome, ReplicationFigures, probing_status_request};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use serde::Serialize;
 
-use self::recover::RecoverArgs;
-pub use self::recover::print_restore_report as print_report;
 use self::removal::RemoveArgs;
 use self::settings::{SettingsArgs, SettingsDocument};
 use self::witnesses::WitnessesArgs;
 use super::authority;
-use super::backup::LostDenialsArgs;
-use crate::approvals::send_with_approval;
-use crate::cluster_probe::{CommitOutcome, ReplicationFigures, probing_status_request};
-use crate::connect::send_request;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::time_format::{format_optional_unix_millis, format_unix_millis};
-use crate::upgrade::UpgradeProgress;
 
 /// Commands about the cluster.
 #[derive(Debug, Subcommand)]
@@ -72,7 +70,11 @@ what it has.
 Examples:
   mintmark cluster confirm-restore --audit /var/log/mintmark/audit.jsonl
   mintmark cluster confirm-restore --accept-lost-denials")]
-    ConfirmRestore(LostDenialsArgs),
+    #[cfg(feature = "daemons")]
+    ConfirmRestore(backup::LostDenialsArgs),
+    /// Resume issuing after the servers' data was restored from an older copy.
+    #[cfg(not(feature = "daemons"))]
+    ConfirmRestore(crate::without_daemons::DaemonCommand),
     /// Make this server the only one of its cluster, after most of the others were lost for good.
     #[command(after_help = "\
 Run this on the remaining server, while it is stopped. Changes that only the lost servers had are gone. Start the
@@ -80,7 +82,11 @@ server afterwards, and let new ones join with `mintmark token server`.
 
 Example:
   mintmark cluster recover --config /etc/mintmark/server.toml --accept-lost-denials")]
-    Recover(RecoverArgs),
+    #[cfg(feature = "daemons")]
+    Recover(recover::RecoverArgs),
+    /// Make this server the only one of its cluster, after most of the others were lost for good.
+    #[cfg(not(feature = "daemons"))]
+    Recover(crate::without_daemons::DaemonCommand),
     /// Show the settings that hold for the whole cluster, and change those that you name.
     #[command(after_help = "\
 The first server's file decided the settings when it created the cluster. Since then only this command changes them.
@@ -186,14 +192,14 @@ struct OtherPartDocument {
 
 /// Runs `mintmark cluster …`.
 pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failure> {
-    // Recovery runs while the server is stopped.
-    let command = match command {
-        ClusterCommand::Recover(args) => return recover::recover(args, context).await,
-        command => command,
+    // Recovery runs while the server is stopped, so not every command connects.
+    let connect = async || {
+        let channel = context.args.connect_server(&context.host).await;
+        channel.map(ClusterClient::new)
     };
-    let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
     match command {
         ClusterCommand::Status => {
+            let mut client = connect().await?;
             let status = send_request(
                 "get the status",
                 client.get_status(probing_status_request()),
@@ -204,8 +210,9 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
                 .output
                 .print_item(&document, &status_fields(&document))
         }
-        ClusterCommand::Remove(args) => removal::run(&mut client, &args, context).await,
+        ClusterCommand::Remove(args) => removal::run(&mut connect().await?, &args, context).await,
         ClusterCommand::FinishUpgrade => {
+            let mut client = connect().await?;
             let call = async |asked| client.finish_upgrade(asked).await;
             let asked = wire::FinishUpgradeRequest {};
             let finished = send_with_approval(context, "finish the upgrade", asked, call).await?;
@@ -221,14 +228,22 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
                 .output
                 .print_item(&UpgradeDocument { format }, &fields)
         }
+        #[cfg(feature = "daemons")]
         ClusterCommand::ConfirmRestore(lost) => {
-            recover::confirm_restore(&mut client, &lost, context).await
+            recover::confirm_restore(&mut connect().await?, &lost, context).await
         }
-        ClusterCommand::Recover(_) => Ok(()),
-        ClusterCommand::Settings(args) => settings::run(&mut client, args, context).await,
-        ClusterCommand::Witnesses(args) => witnesses::run(&mut client, args, context).await,
+        #[cfg(feature = "daemons")]
+        ClusterCommand::Recover(args) => recover::recover(args, context).await,
+        #[cfg(not(feature = "daemons"))]
+        ClusterCommand::ConfirmRestore(args) => Err(args.refuse("cluster confirm-restore")),
+        #[cfg(not(feature = "daemons"))]
+        ClusterCommand::Recover(args) => Err(args.refuse("cluster recover")),
+        ClusterCommand::Settings(args) => settings::run(&mut connect().await?, args, context).await,
+        ClusterCommand::Witnesses(args) => {
+            witnesses::run(&mut connect().await?, args, context).await
+        }
         ClusterCommand::Authorities(freshness) => {
-            authority::list_authorities(&mut client, freshness, context).await
+            authority::list_authorities(&mut connect().await?, freshness, context).await
         }
     }
 }

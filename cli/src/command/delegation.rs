@@ -1,6 +1,11 @@
 //! `mintmark delegation`: manages the workloads that may act on behalf of the signed-in user.
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::Failure;
+use mintmark_client::shell::quote;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
@@ -8,11 +13,6 @@ use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Serialize;
 
 use super::grant::EndTime;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::TableRow;
-use crate::shell::quote;
 
 /// Subcommands of `mintmark delegation`.
 #[derive(Debug, Subcommand)]

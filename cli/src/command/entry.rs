@@ -1,24 +1,5 @@
 //! `mintmark entry`: registration entries.
 
-use std::path::{Path, PathBuf};
-
-use clap::{Args, Subcommand};
-use mintmark_identity::clock::Timestamp;
-use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
-use mintmark_proto::spire::entry as wire;
-use mintmark_proto::spire::entry::entry_client::EntryClient;
-use mintmark_proto::spire::types;
-use serde::Serialize;
-use tonic::transport::Channel;
-
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::{OutputFormat, print_note};
-use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
-
 pub mod advice;
 mod apply;
 pub mod changes;
@@ -30,14 +11,33 @@ pub mod local_selectors;
 pub mod parents;
 pub mod requests;
 mod safeguards;
-pub mod selector_typos;
 mod syntax_errors;
 mod yaml_mistakes;
 
-use changes::is_join_token_alias;
-use document::{EntryDocument, SelectorDocument, spiffe_id_to_wire};
-use field_formats::ExpiryArg;
-use requests::BatchOutcomes;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::join_token::is_join_token_alias;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
+use mintmark_proto::spire::entry as wire;
+use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::types;
+use serde::Serialize;
+use tonic::transport::Channel;
+
+use self::document::{EntryDocument, SelectorDocument};
+use self::field_formats::ExpiryArg;
+use self::requests::BatchOutcomes;
 
 /// Subcommands of `mintmark entry`.
 #[derive(Debug, Subcommand)]

@@ -8,9 +8,13 @@ mod document;
 mod invitation;
 pub mod partners;
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::list_domains;
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::federation::v1 as wire;
@@ -23,14 +27,6 @@ use tonic::transport::Channel;
 use self::accept::AcceptArgs;
 use self::document::FederatedDomainDocument;
 use self::invitation::format_invitation;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 1_000;
 
 /// Subcommands of `mintmark federation`.
 #[derive(Debug, Subcommand)]
@@ -164,34 +160,6 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
         document.trust_domain
     ));
     Ok(())
-}
-
-/// Lists all federated trust domains.
-pub async fn list_domains(
-    channel: Channel,
-    consistency: Consistency,
-) -> Result<Vec<wire::Domain>, Failure> {
-    let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut domains = BTreeMap::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListDomainsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list the federations", asked, |asked| {
-                client.list_domains(asked)
-            })
-            .await?;
-        let named = page.domains.into_iter();
-        domains.extend(named.map(|domain| (domain.trust_domain.clone(), domain)));
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(domains.into_values().collect())
 }
 
 async fn show(

@@ -1,23 +1,24 @@
 //! `mintmark governance`: enables operator roles and configures approvals.
 
-use ca_server::state::describe_rule;
 use clap::{Args, Subcommand};
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::role::OperatorRole;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_client::approvals::{connect_approvals, send_with_approval};
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::time_format::format_optional_unix_millis;
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::Selector;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, ChangeRuleRequest, GetRuleRequest};
 use mintmark_proto::mintmark::governance::v1 as wire;
+use mintmark_state::describe_rule;
 use serde::Serialize;
 
-use super::grant::{self, EndTime};
-use crate::approvals::{connect_approvals, send_with_approval};
-use crate::connect::send_request;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::time_format::format_optional_unix_millis;
+use super::grant;
+use super::grant::EndTime;
 
 /// The command that changes the approval rule.
 const CHANGE_RULE: &str = "mintmark governance approvals";

@@ -4,8 +4,15 @@ mod create_args;
 mod end_time;
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::grants::{list_grants, parse_grant};
+use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClient;
 use mintmark_proto::mintmark::state::v1 as state;
@@ -14,15 +21,6 @@ use tonic::transport::Channel;
 
 use self::create_args::CreateArgs;
 pub use self::end_time::EndTime;
-use crate::approvals::send_with_approval;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::{Consistency, ConsistencyArgs};
-use crate::context::Context;
-use crate::failure::{Exit, Failure, invalid_response_error};
-use crate::output::TableRow;
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark grant`.
 #[derive(Debug, Subcommand)]
@@ -227,13 +225,7 @@ pub(super) fn to_document(
     grant: Option<&state::Grant>,
     context: &Context,
 ) -> Result<GrantDocument, Failure> {
-    let grant = grant.and_then(|wire| Grant::try_from(wire).ok());
-    let grant = grant.ok_or_else(unreadable)?;
-    Ok(GrantDocument::new(&grant, context.now()))
-}
-
-fn unreadable() -> Failure {
-    invalid_response_error("the server's answer has a grant that cannot be read")
+    Ok(GrantDocument::new(&parse_grant(grant)?, context.now()))
 }
 
 async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
@@ -250,30 +242,4 @@ async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
     }
     let fields = [("deleted", deleted.join("\n"))];
     context.output.print_item(&Deleted { deleted }, &fields)
-}
-
-/// Lists all grants, following pagination.
-pub(super) async fn list_grants(
-    client: &mut GovernanceClient<Channel>,
-    consistency: Consistency,
-) -> Result<Vec<Grant>, Failure> {
-    let mut grants = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListGrantsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list grants", asked, |asked| client.list_grants(asked))
-            .await?;
-        for wire in &page.grants {
-            grants.push(Grant::try_from(wire).map_err(|_| unreadable())?);
-        }
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(grants)
 }

@@ -12,11 +12,16 @@ mod source;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ca_server::api::entry::origin::EntryOrigin;
-use ca_server::request::import::Import;
 use clap::{Args, Subcommand, ValueEnum};
+use mintmark_cli_common::bundle::fetch_bundle;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::list_domains;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
 use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::{EntryOrigin, Import};
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
@@ -26,15 +31,10 @@ use tonic::transport::Channel;
 use self::report::ImportReport;
 use self::skip_reasons::entry_skip_reason;
 use self::source::SpireRecords;
-use super::bundle::fetch_bundle;
 use super::entry::changes::{DesiredEntry, EntryChanges};
 use super::entry::document::EntryDocument;
 use super::entry::{advice, requests};
-use super::federation::{accept, list_domains};
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::Failure;
+use super::federation::accept;
 
 /// Default admin socket of a SPIRE server.
 const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
@@ -116,7 +116,7 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
         authorities::check_trust_domain(theirs, &own.trust_domain)?;
     }
     let mut limited = context.clone();
-    limited.args.import = Some(Import {
+    limited.client.args.import = Some(Import {
         source: source.clone(),
         allow_roles: args.allow_roles,
     });

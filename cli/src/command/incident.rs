@@ -7,26 +7,27 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ca_server::state::NotificationDuty;
 use clap::{Args, Subcommand, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::compliance::v1 as wire;
 use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClient;
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
+use mintmark_reports::LogProver;
 use mintmark_runtime::config::DurationText;
+use mintmark_state::NotificationDuty;
+use mintmark_verifier::evidence::INCIDENT_REPORT_KIND;
 use prost::Message as _;
 use tonic::transport::Channel;
 
-use super::audit::{DateOrAge, INCIDENT_REPORT_KIND, IncidentExport, export_incident};
-use super::report::LogProver;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
+use super::audit::{IncidentExport, export_incident};
+use document::IncidentDocument;
 
 mod document;
-
-use document::IncidentDocument;
 
 /// How long before detection the evidence starts by default.
 const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use mintmark_identity::token_issuer::TokenIssuer;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_governance::token_issuer::TokenIssuer;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Serialize;
-
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note};
 
 /// The default GitHub issuer. An enterprise can have its own.
 const GITHUB: &str = "https://token.actions.githubusercontent.com";

@@ -5,6 +5,13 @@ mod token_file;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::spire::svid as wire;
@@ -13,13 +20,6 @@ use mintmark_workload_api::client::jwt::JwtToken;
 use serde::Serialize;
 
 use self::token_file::TokenRequest;
-use super::entry::document::spiffe_id_to_wire;
-use crate::approvals::send_with_approval;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::OutputFormat;
-use crate::workload_api::workload_api_failure;
 
 /// Subcommands of `mintmark jwt`.
 #[derive(Debug, Subcommand)]

@@ -3,17 +3,16 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::Failure;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use serde::Serialize;
-
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::Failure;
-use crate::output::TableRow;
-use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// Subcommands of `mintmark key`.
 #[derive(Debug, Subcommand)]

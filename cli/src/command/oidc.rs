@@ -6,19 +6,20 @@
 mod relying_parties;
 
 use clap::{Args, Subcommand};
-use mintmark_identity::openid::check_issuer;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::oidc::GOOGLE_SUBJECT_BYTES_MAX;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_governance::openid::check_issuer;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
 use serde::Serialize;
 
-use self::relying_parties::OidcTrustParams;
-pub use self::relying_parties::{GOOGLE_SUBJECT_BYTES_MAX, RelyingParty, role_name};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{OutputFormat, print_note};
+use self::relying_parties::{OidcTrustParams, RelyingParty};
 
 /// Subcommands of `mintmark oidc`.
 #[derive(Debug, Subcommand)]

@@ -3,8 +3,14 @@
 use std::str::FromStr;
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::failure::{Failure, invalid_response_error};
+use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::{Operator, OperatorId};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
@@ -13,12 +19,6 @@ use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
 use super::grant;
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::consistency::ConsistencyArgs;
-use crate::context::Context;
-use crate::failure::{Failure, invalid_response_error};
-use crate::output::TableRow;
 
 /// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 100_000;

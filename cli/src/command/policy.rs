@@ -8,24 +8,25 @@ mod rego;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use ca_server::site_policy::{
+use clap::{Args, Subcommand};
+use mintmark_access::site_policy::{
     CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict,
 };
-use ca_server::state::POLICY_BYTES_MAX;
-use ca_server::state::changes::ChangeAssembler;
-use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::time_format::DateOrAge;
+use mintmark_client::approvals::{connect_approvals, send_with_approval};
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
+use mintmark_state::POLICY_BYTES_MAX;
+use mintmark_state::changes::ChangeAssembler;
+use mintmark_verifier::search::read_leaves_between;
 use serde::Serialize;
-
-use super::audit::{DateOrAge, read_leaves_between};
-use crate::approvals::{connect_approvals, send_with_approval};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{TableRow, print_note, to_one_line};
 
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;

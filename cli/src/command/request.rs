@@ -9,30 +9,33 @@ mod requester;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
-use ca_server::code;
-use ca_server::state::describe_request;
 use clap::{Args, Subcommand};
-use mintmark_identity::approval::{ActionStatement, RequestId, sign_approval};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::{
+    APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval,
+};
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure, invalid_response_error};
+use mintmark_client::notice::{print_note, to_one_line};
+use mintmark_client::remote::session::signed_in_identity;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_governance::approval::{ActionStatement, RequestId, sign_approval};
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::SigningKey;
-use mintmark_identity::role::OperatorRole;
 use mintmark_identity::scope::Scope;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::state::v1::Role;
+use mintmark_state::describe_request;
 use serde::Serialize;
 
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
 use super::login;
-use crate::approvals::{APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure, invalid_response_error};
-use crate::output::{TableRow, print_note, to_one_line};
-use crate::remote::session::signed_in_identity;
-use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 1_000;

@@ -9,10 +9,18 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::hidden_input::prompt_hidden;
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::context::decode_text;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_governance::workload_secret::{SECRET_VALUE_MAX, SecretName};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::validity::DurationText;
-use mintmark_identity::workload_secret::{SECRET_VALUE_MAX, SecretName};
 use mintmark_proto::mintmark::secrets::v1 as wire;
 use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -20,13 +28,6 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::entry::resolve_entry_id;
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::hidden_input::prompt_hidden;
-use crate::output::TableRow;
 
 /// Subcommands of `mintmark secret`.
 #[derive(Debug, Subcommand)]
@@ -373,7 +374,7 @@ async fn read_value(
             base64: STANDARD.encode(&read.value),
         });
     }
-    let text = crate::context::decode_text(Path::new("the value"), &read.value);
+    let text = decode_text(Path::new("the value"), &read.value);
     let text =
         text.map_err(|failure| failure.with_next_step("add -o json, which has it in base64"))?;
     context.output.print_raw(&text)

@@ -6,6 +6,14 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::invitation::Invitation;
+use mintmark_cli_common::join_token::token_id;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -14,17 +22,6 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types::JoinToken;
 use serde::Serialize;
 use tonic::transport::Channel;
-
-pub use self::outstanding::token_id;
-use super::dev::existing_cluster::ExistingDevCluster;
-use super::dev::layout::AGENT_NAME;
-use super::entry::document::spiffe_id_to_wire;
-use crate::approvals::send_with_approval;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::Failure;
-use crate::invitation::Invitation;
-use crate::output::print_note;
 
 /// Commands about tokens.
 #[derive(Debug, Subcommand)]
@@ -165,7 +162,8 @@ fn hand_out(
         written(&path, made.expires_at, context)?;
         let path = std::path::absolute(&path).unwrap_or(path);
         // `mintmark dev` restarts its agent automatically.
-        lines = lines.filter(|_| !is_of_dev_agent(&path, context));
+        #[cfg(feature = "daemons")]
+        lines.take_if(|_| is_of_dev_agent(&path, context));
         if let Some(lines) = &mut lines {
             lines.join_token_file = Some(path);
         }
@@ -197,7 +195,11 @@ fn hand_out(
 }
 
 /// Returns true if `path` is the token file of a development cluster's agent.
+#[cfg(feature = "daemons")]
 fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
+    use mintmark_daemon_commands::dev_cluster::existing_cluster::ExistingDevCluster;
+    use mintmark_daemon_commands::dev_cluster::layout::AGENT_NAME;
+
     let directory = context.args.directory.as_ref();
     let site = directory.and_then(|directory| ExistingDevCluster::find(directory, &context.host));
     site.is_some_and(|site| site.layout.join_token_path(AGENT_NAME) == path)
@@ -207,7 +209,7 @@ fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
 fn non_voters_unsupported() -> Failure {
     let why = format!(
         "{}: this server runs a release without non-voting servers",
-        ca_server::code::FORMAT
+        mintmark_proto::code::FORMAT
     );
     Failure::from_status(
         "make a server token",

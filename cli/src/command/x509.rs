@@ -3,13 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_client::failure::Failure;
+use mintmark_client::workload_api;
 use mintmark_workload_api::client::Client;
 use serde::Serialize;
-
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::Failure;
-use crate::workload_api;
 
 pub mod fetch;
 pub mod inspect;

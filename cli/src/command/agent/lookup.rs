@@ -2,18 +2,18 @@
 //!
 //! A name resolves to the agent that currently holds it. A banned agent matches only if no other agent does.
 
+use mintmark_cli_common::agent_presence::strip_trust_domain;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
 use super::{AgentDocument, list, with_sights};
-use crate::agent_presence::strip_trust_domain;
-use crate::command::entry::document::spiffe_id_to_wire;
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 
 const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 

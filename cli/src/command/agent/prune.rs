@@ -4,6 +4,13 @@
 //! safe to repeat, and runs only if the server reports a healthy clock.
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -13,13 +20,6 @@ use mintmark_proto::spire::agent::list_agents_request::Filter;
 use tonic::transport::Channel;
 
 use super::{AgentDocument, list, with_sights};
-use crate::command::entry::document::spiffe_id_to_wire;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// Clock state of a server that is in sync with its peers.
 const CLOCK_STATE_GOOD: &str = "good";

@@ -5,6 +5,12 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::{send_with_approval, send_with_approval_status};
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure, invalid_response_error};
+use mintmark_client::notice::print_note;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::control_replacement_request::Order;
@@ -14,12 +20,6 @@ use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::kind_name;
-use crate::approvals::{send_with_approval, send_with_approval_status};
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure, invalid_response_error};
-use crate::output::print_note;
-use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 /// No server is reachable, although the rotation continues.
 const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";

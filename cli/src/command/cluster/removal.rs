@@ -4,16 +4,16 @@
 //! remove servers too.
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::failure::Failure;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{RemoveServerRequest, RemoveServerResponse};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::approvals::send_with_approval;
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
-use crate::context::Context;
-use crate::failure::Failure;
 
 /// Which server, and how.
 #[derive(Debug, Args)]

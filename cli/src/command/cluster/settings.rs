@@ -2,23 +2,20 @@
 //!
 //! Only settings given as flags are changed. The cluster validates them together.
 
-use ca_server::cluster::settings::{
-    RETENTION_FOREVER, SettingChange, diff_settings, to_key_values,
-};
 use clap::Args;
-use mintmark_identity::openid::check_issuer;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::post_quantum::PostQuantumMode;
+use mintmark_client::approvals::send_with_approval_status;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_governance::openid::check_issuer;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
+use mintmark_state::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 use serde::Serialize;
 use tonic::transport::Channel;
-
-use crate::approvals::send_with_approval_status;
-use crate::command::dev::cluster_options::PostQuantumMode;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// What is to change.
 #[derive(Debug, Args)]

@@ -5,19 +5,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::time_format::format_optional_unix_millis;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
 use serde::Serialize;
 use tonic::transport::Channel;
-
-use crate::approvals::send_with_approval;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
-use crate::time_format::format_optional_unix_millis;
 
 /// What is to change.
 #[derive(Debug, Args)]

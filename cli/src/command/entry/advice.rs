@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_cli_common::selector_typos::{describe_problem, spire_only_selector_prefix};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 
 use super::document::EntryDocument;
-use super::selector_typos::{describe_problem, spire_only_selector_prefix};
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// Rejects an entry that can never match a workload.
 pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure> {

@@ -7,23 +7,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use ca_server::api::entry::origin::EntryOrigin;
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::scope::Scope;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
+use mintmark_proto::header::EntryOrigin;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-use super::changes::{self, DesiredEntry, EntryChanges, EntryUpdate};
-use super::document::{self, EntryDocument};
-use super::requests;
-use super::{advice, lifetimes, local_selectors, parents, safeguards};
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
+use super::changes::{DesiredEntry, EntryChanges, EntryUpdate};
+use super::document::EntryDocument;
+use super::{advice, changes, document, lifetimes, local_selectors, parents, requests, safeguards};
 
 /// Extensions of the files to read from a directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];

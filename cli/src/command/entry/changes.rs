@@ -7,17 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ca_server::api::entry::origin::EntryOrigin;
-use ca_server::state::{AGENT_ID_SELECTOR, pending_agent_id};
+use mintmark_cli_common::join_token::is_join_token_alias;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::header::EntryOrigin;
+use mintmark_state::{AGENT_ID_SELECTOR, pending_agent_id};
 
 use super::document::EntryDocument;
 use super::field_formats::ExpiryTime;
-use crate::failure::{Exit, Failure};
 
 /// An entry defined in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,12 +77,6 @@ pub struct EntryChanges {
     pub prunable_count: usize,
     /// The cluster's trust domain, if an existing entry reveals it.
     pub trust_domain: Option<TrustDomain>,
-}
-
-/// Returns true if the entry was created by a join token that names a node alias. Without it, the alias would have no
-/// agent.
-pub fn is_join_token_alias(id: &str) -> bool {
-    id.starts_with("join-token-")
 }
 
 /// The SPIFFE ID, parent and selectors, which together are unique among a server's entries.

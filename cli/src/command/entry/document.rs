@@ -8,8 +8,10 @@ mod selector_document;
 
 use std::time::Duration;
 
+use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::spire::types;
@@ -18,9 +20,8 @@ use serde::{Deserialize, Serialize};
 pub use self::entries_file::parse_entries;
 pub use self::selector_document::SelectorDocument;
 use self::selector_document::deserialize_selectors;
-use super::field_formats::{self, ExpiryTime, null_as_default};
-use crate::failure::{Exit, Failure};
-use crate::output::TableRow;
+use super::field_formats;
+use super::field_formats::{ExpiryTime, null_as_default};
 
 /// A registration entry. Empty fields are treated as absent, and field names match the flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -269,26 +270,6 @@ impl TableRow for EntryDocument {
         }
         cells
     }
-}
-
-pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Failure> {
-    let parsed: SpiffeId = text.parse().map_err(|e| {
-        Failure::new(
-            "MM-3203",
-            Exit::Usage,
-            format!("{field} is not a SPIFFE ID: `{text}`"),
-        )
-        .with_cause(&e)
-        .with_next_step("write spiffe://<trust domain>/<path>")
-    })?;
-    Ok(types::Spiffeid {
-        trust_domain: parsed.trust_domain().as_str().to_owned(),
-        path: parsed.path().to_owned(),
-    })
-}
-
-pub fn spiffe_id_from_wire(id: &types::Spiffeid) -> String {
-    format!("spiffe://{}{}", id.trust_domain, id.path)
 }
 
 fn seconds(field: &str, value: u32) -> Result<i32, Failure> {

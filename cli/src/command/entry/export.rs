@@ -3,13 +3,13 @@
 //! Entries are sorted and server-managed fields are omitted, so the output changes only when an entry does. Entries
 //! created by join tokens are omitted too, since they are of no use to another cluster.
 
+use mintmark_cli_common::join_token::is_join_token_alias;
+use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_client::failure::Failure;
 use serde::Serialize;
 
-use super::changes::is_join_token_alias;
 use super::document::EntryDocument;
 use super::field_formats::ExpiryTime;
-use crate::failure::Failure;
-use crate::output::{Output, OutputFormat};
 
 #[derive(Serialize)]
 struct File {

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::notice::print_note;
 use mintmark_identity::validity::{DurationText, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 
 use super::document::EntryDocument;
-use crate::context::Context;
-use crate::output::print_note;
 
 pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Context) {
     let asks = |entry: &&EntryDocument| entry.x509_svid_ttl > 0 || entry.jwt_svid_ttl > 0;

@@ -4,20 +4,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mintmark_cli_common::agent_presence::fetch_agent_presence;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::spiffe_id::{closest_id, spiffe_id_from_wire};
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::notice::print_note;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1::ExplainEntriesRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
 
-use super::document::{EntryDocument, spiffe_id_from_wire};
-use crate::agent_presence::{fetch_agent_presence, strip_trust_domain};
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::context::Context;
-use crate::output::print_note;
+use super::document::EntryDocument;
 
 /// Maximum number of parents to check and foreign IDs to list. Even a file with thousands of entries has few.
 const PARENTS_MAX: usize = 20;
@@ -186,14 +186,6 @@ fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
         [only] => Some(only),
         names => closest_id(parent, names),
     }
-}
-
-/// Returns the SPIFFE ID with the most similar path.
-pub fn closest_id<'a>(id: &str, ids: &'a [String]) -> Option<&'a str> {
-    let paths: Vec<&str> = ids.iter().map(|id| strip_trust_domain(id)).collect();
-    let near = closest_word(strip_trust_domain(id), &paths)?;
-    let position = paths.iter().position(|path| *path == near)?;
-    ids.get(position).map(String::as_str)
 }
 
 #[cfg(test)]

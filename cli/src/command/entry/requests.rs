@@ -2,7 +2,13 @@
 //!
 //! Results are returned in input order, up to the first request that fails as a whole.
 
-use ca_server::api::entry::origin::{EntryOrigin, ORIGIN_HEADER};
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_proto::header::{EntryOrigin, ORIGIN_HEADER};
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::types;
@@ -11,12 +17,6 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::document::EntryDocument;
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 const PAGE_SIZE: i32 = 500;
 /// Maximum bytes of entries per request: half of the server's limit.

@@ -2,8 +2,9 @@
 //!
 //! Each error names the flag or line with which the user can confirm the change.
 
+use mintmark_client::failure::{Exit, Failure};
+
 use super::changes::{EntryChanges, EntryUpdate};
-use crate::failure::{Exit, Failure};
 
 /// Number of entries that --prune may always delete by default, so that routine changes work in small clusters.
 const PRUNE_LIMIT_FLOOR: usize = 10;

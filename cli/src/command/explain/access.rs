@@ -1,14 +1,14 @@
 //! Shows who can obtain an identity or a secret, and by which path.
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::OutputFormat;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::explain_access_request::Target;
 use serde::Serialize;
-
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{OutputFormat, print_note, to_one_line};
 
 /// Number of paths that the default format shows.
 const PATHS_SHOWN: usize = 10;

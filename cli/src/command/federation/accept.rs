@@ -4,11 +4,15 @@
 
 use std::path::PathBuf;
 
-use ca_server::federation::configured::parse_bundle_with_skipped_keys;
-use ca_server::federation::refresh::is_trust_problem;
 use clap::{Args, ValueEnum};
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
+use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle_with_skipped_keys};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
@@ -21,11 +25,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::invitation::{parse_authorities, parse_invitation};
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// The authentication profile of a bundle endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -281,7 +280,7 @@ mod tests {
     use crate::args::{Cli, Command};
     use crate::command::federation::FederationCommand;
     use crate::command::federation::invitation::format_invitation;
-    use crate::output::{Output, OutputFormat};
+    use mintmark_cli_common::output::{Output, OutputFormat};
 
     fn authority() -> Vec<u8> {
         let domain = TrustDomain::parse("partner.test").unwrap();

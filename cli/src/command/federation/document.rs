@@ -1,10 +1,9 @@
 //! The output form of a federated trust domain.
 
+use mintmark_cli_common::output::TableRow;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use serde::Serialize;
-
-use crate::output::TableRow;
 
 /// The configuration and status of a federated trust domain.
 #[derive(Debug, Serialize)]

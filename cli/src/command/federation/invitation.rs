@@ -6,12 +6,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mintmark_client::shell::quote;
 use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::federation::v1::Invitation;
-
-use crate::shell::quote;
 
 pub fn format_invitation(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();

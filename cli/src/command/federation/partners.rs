@@ -3,18 +3,14 @@
 //! The bundle endpoint does not authenticate its clients, so partners are known in two ways: as the trust domains that
 //! this one federates with, and as the addresses that poll the endpoint. A cluster with neither prints nothing.
 
-use ca_server::state::State;
-use mintmark_identity::clock::Timestamp;
+use mintmark_cli_common::federation::{SEND_INVITATION, name_partners};
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
-use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, BundlePoller};
+use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
-
-use crate::connect::RESPONSE_BYTES_MAX;
-use crate::consistency::Consistency;
-use crate::output::print_note;
-
-const SEND_INVITATION: &str = "send them the output of `mintmark federation invite`, or of `mintmark bundle show --format spiffe` if they run SPIRE";
 
 /// How a command replaces the active authorities.
 #[derive(Debug, Clone, Copy)]
@@ -62,46 +58,10 @@ fn notice(listed: &wire::ListDomainsResponse, change: AuthorityChange) -> Option
     })
 }
 
-/// Describes what restoring `backup` means for partners. `is_superseded` is true if an authority that the backup lacks
-/// is known to have become active since.
-pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Option<String> {
-    let domains = backup.federated_domains();
-    let domains = domains.map(|one| one.trust_domain().as_str());
-    let partners = name_partners(domains, backup.bundle_pollers(backup.last_command_time()))?;
-    let has_usable_authority = backup.authorities(AuthorityKind::X509).any(|one| {
-        matches!(
-            one.state(),
-            AuthorityState::Active | AuthorityState::Published
-        ) && !one.tainted
-            && now.unix_millis() < one.not_after_ms
-    });
-    let outlook = match has_usable_authority && !is_superseded {
-        true => {
-            "They keep working, unless the cluster replaced its authorities or was restored after the backup. If their fetches fail"
-        }
-        false => {
-            "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \
-                  Web PKI certificate or an upstream root. After the restore"
-        }
-    };
-    Some(format!(
-        "warning: the restore affects federation partners: {partners}. {outlook}, {SEND_INVITATION}"
-    ))
-}
-
-fn name_partners<'a>(
-    domains: impl Iterator<Item = &'a str>,
-    pollers: impl Iterator<Item = &'a BundlePoller>,
-) -> Option<String> {
-    let addresses: Vec<&str> = pollers.map(|poller| poller.address.as_str()).collect();
-    let clients = format!("the bundle endpoint's clients at {}", addresses.join(", "));
-    let mut names: Vec<&str> = domains.collect();
-    names.extend((!addresses.is_empty()).then_some(clients.as_str()));
-    (!names.is_empty()).then(|| names.join(", "))
-}
-
 #[cfg(test)]
 mod tests {
+    use mintmark_proto::mintmark::state::v1::BundlePoller;
+
     use super::*;
 
     const STOLEN: AuthorityChange = AuthorityChange::Compromise(AuthorityKind::X509);

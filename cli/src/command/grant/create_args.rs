@@ -6,17 +6,17 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::Entropy;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::role::OperatorRole;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::Selector;
 use serde::Deserialize;
 
 use super::end_time::EndTime;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {

@@ -3,7 +3,10 @@
 //! Only this cluster's own authorities are sent to SPIRE. Revocation is permanent, so an imported authority is revoked
 //! only if the server that it came from no longer has it. An old file or another server proves nothing.
 
-use ca_server::state::other_trust_domain_of;
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::bundle::{Bundle, BundleCertificate};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
@@ -13,14 +16,11 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::types;
+use mintmark_state::other_trust_domain_of;
 use tonic::transport::Channel;
 
 use super::Importer;
 use super::report::ImportReport;
-use crate::approvals::send_with_approval;
-use crate::connect::{RESPONSE_BYTES_MAX, send_request};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 impl Importer<'_> {
     /// Imports and revokes authorities according to SPIRE's bundle, and sends this cluster's to `spire`, if given. A

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use serde::Serialize;
 
 use crate::command::entry::document::EntryDocument;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::print_note;
 
 /// Maximum number of names listed per reason.
 const NAMED_MAX: usize = 5;

@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use mintmark_cli_common::context::Context;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, channel_options, send_request};
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
@@ -29,10 +33,6 @@ use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::field_formats::{deserialize_number, null_as_default};
 use crate::command::entry::requests;
-use crate::connect::{RESPONSE_BYTES_MAX, channel_options, send_request};
-use crate::consistency::Consistency;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 /// The records read from SPIRE.
 #[derive(Debug, Default)]

@@ -1,11 +1,10 @@
 //! The form of an incident in output and in evidence files.
 
+use mintmark_cli_common::output::TableRow;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
 use serde::Serialize;
-
-use crate::output::TableRow;
-use crate::time_format::{format_optional_unix_millis, format_unix_millis};
 
 #[derive(Debug, Serialize)]
 pub struct IncidentDocument {

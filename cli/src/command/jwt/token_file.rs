@@ -6,6 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::RetryWarnings;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::workload_api;
+use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -14,11 +19,6 @@ use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_workload_api::client::jwt::JwtToken;
 use mintmark_workload_api::error::ClientError;
-
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::RetryWarnings;
-use crate::workload_api::{self, workload_api_failure};
 
 /// Operation name for errors from the agent.
 const FETCH_OPERATION: &str = "fetch a JWT-SVID";

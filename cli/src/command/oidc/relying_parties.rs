@@ -3,10 +3,8 @@
 //! The instructions contain no secrets, and trust exactly one identity and one audience.
 
 use clap::ValueEnum;
+use mintmark_cli_common::oidc::role_name;
 use mintmark_identity::spiffe_id::SpiffeId;
-
-/// Maximum subject length in bytes that Google accepts.
-pub const GOOGLE_SUBJECT_BYTES_MAX: usize = 127;
 
 /// A service that can trust JWT-SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -111,13 +109,6 @@ impl RelyingParty {
             .replace("{domain}", domain)
             .replace("{realm}", realm)
     }
-}
-
-/// Derives a role or client name from a SPIFFE ID: `a-web` for the path `/a/web`. Using only the last segment would let
-/// `/b/web` overwrite the role of `/a/web`.
-pub fn role_name(spiffe_id: &SpiffeId) -> String {
-    let path = spiffe_id.path().trim_start_matches('/');
-    path.replace('/', "-")
 }
 
 const AWS: &str = r#"# Once for each AWS account: trust the issuer.

@@ -3,7 +3,7 @@
 //! Any evaluation error is reported, even in a rule that would not have denied anything, and a policy can never allow
 //! an otherwise forbidden action. The calling process enforces time and memory limits.
 
-use ca_server::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
+use mintmark_access::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
 use regorus::{Engine, Value};
 use serde::de::DeserializeOwned;
 

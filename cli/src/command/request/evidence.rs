@@ -5,23 +5,23 @@
 
 use std::path::Path;
 
-use ca_server::state::describe_request;
-use mintmark_identity::approval::{ActionStatement, RequestId, verify_approval};
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::get_request;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::{print_note, to_one_line};
+use mintmark_governance::approval::{ActionStatement, RequestId, verify_approval};
+use mintmark_governance::webauthn::Assertion;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::webauthn::Assertion;
 use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_state::describe_request;
 use mintmark_tlog::leaf_hash;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::offline::OfflineProof;
+use mintmark_verifier::prove::prove_leaf;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::words;
-use crate::approvals::get_request;
-use crate::command::audit::prove_leaf;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{print_note, to_one_line};
 
 /// The format that this build writes and reads.
 const FORMAT: &str = "mintmark-approval/1";

@@ -3,16 +3,15 @@
 //! A name is shown next to the SPIFFE ID, never instead of it. Approvers sign the ID, whereas the name is only reported
 //! by the servers.
 
-use ca_server::code;
+use mintmark_cli_common::context::Context;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::Failure;
+use mintmark_client::notice::to_one_line;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::to_one_line;
 
 /// Formats the requester's SPIFFE ID, with their name from the identity provider if available.
 pub async fn describe_requester(request: &ActionRequest, context: &Context) -> String {

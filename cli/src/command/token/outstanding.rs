@@ -3,27 +3,22 @@
 //! A token's ID is its SHA-256, as in the audit log. A token that is given on the command line is hashed here, so it is
 //! neither sent to the server nor repeated in a message.
 
-use ca_server::state::join_token_leaf_subject;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::join_token::token_id;
+use mintmark_cli_common::output::{TableRow, print_error};
+use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::connect::send_request;
+use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_state::join_token_leaf_subject;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
-use crate::approvals::send_with_approval;
-use crate::connect::send_request;
-use crate::context::Context;
-use crate::failure::Failure;
-use crate::output::{TableRow, print_error};
-use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
-
 const ID_PREFIX: &str = "sha256:";
-
-/// Returns the ID of a token.
-pub fn token_id(token: &str) -> String {
-    join_token_leaf_subject(&Sha256::digest(token))
-}
 
 #[derive(Serialize)]
 struct TokenRow {

@@ -4,27 +4,29 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 use clap::Args;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::{RetryWarnings, wait_until_output_closed};
+use mintmark_client::connect::{REQUEST_TIMEOUT, with_waiting_notice};
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::workload_api::{IdentityChoice, workload_api_failure};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::verify::{Usage, verify_own_x509_svid};
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
+use mintmark_svid_files::file_layout::{FileLayout, FileOptions};
+use mintmark_svid_files::file_set;
+use mintmark_svid_files::reload::ReloadAction;
+use mintmark_svid_files::svid_file_updater::{
+    ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater, x509_source,
+};
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use mintmark_workload_api::error::ClientError;
-use mintmark_workload_api::source::x509::X509Source;
-use mintmark_workload_api::source::{Event, Settings};
+use mintmark_workload_api::source::Event;
 use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 
 use super::verify::{VerifiedSvidDocument, single_bundle_set, verification_failure};
 use super::{print_certificates, workload_client};
-use crate::connect::{REQUEST_TIMEOUT, with_waiting_notice};
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::{RetryWarnings, print_note, wait_until_output_closed};
-use crate::svid_files::file_layout::{FileLayout, FileOptions};
-use crate::svid_files::file_set;
-use crate::svid_files::reload::ReloadAction;
-use crate::svid_files::svid_file_updater::{ExportTarget, FETCH_OPERATION_NAME, SvidFileUpdater};
-use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
 /// The output form of a fetched SVID.
 #[derive(Debug, Serialize)]
@@ -112,15 +114,6 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
         name_files(&mut documents, &paths);
     }
     print_certificates(&documents, FetchedSvidDocument::fields, context)
-}
-
-/// Starts a source that keeps this process's identities up to date.
-pub fn x509_source(context: &Context) -> Result<X509Source, Failure> {
-    Ok(X509Source::spawn(Settings {
-        clock: context.host.clock.clone(),
-        entropy: context.host.entropy.clone(),
-        ..Settings::new(workload_api::endpoint(&context.args, &context.host)?)
-    }))
 }
 
 /// Prints each update until the agent returns a permanent error. The source handles reconnection.

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use mintmark_cli_common::certificates::read_certificates;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, SUBJECT_ALT_PUBLIC_KEY_INFO,
 };
-use mintmark_identity::pem;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -13,11 +15,6 @@ use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 
 use super::print_certificates;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
-
-/// First byte of a DER certificate, which distinguishes it from PEM.
-const DER_SEQUENCE: u8 = 0x30;
 
 /// The output form of a certificate.
 #[derive(Debug, Serialize)]
@@ -119,38 +116,6 @@ impl CertificateDocument {
             fields.push(("dns names", self.dns_names.join("\n")));
         }
         fields
-    }
-}
-
-pub fn read_certificates(
-    file: &Path,
-    context: &Context,
-) -> Result<Vec<CertificateDer<'static>>, Failure> {
-    parse_certificates(file, context.read(file)?)
-}
-
-/// Parses PEM certificates or a single DER certificate.
-pub fn parse_certificates(
-    file: &Path,
-    bytes: Vec<u8>,
-) -> Result<Vec<CertificateDer<'static>>, Failure> {
-    let wrong = |why: String| {
-        Failure::new(
-            "MM-3420",
-            Exit::Usage,
-            format!("{} holds no certificate that can be read", file.display()),
-        )
-        .with_reason(why)
-        .with_next_step("give a PEM file, or one certificate in DER")
-    };
-    if bytes.first() == Some(&DER_SEQUENCE) {
-        return Ok(vec![CertificateDer::from(bytes)]);
-    }
-    let certificates = pem::parse_certificates(&bytes).map_err(|e| wrong(e.to_string()))?;
-    if certificates.is_empty() {
-        Err(wrong("there is none".to_owned()))
-    } else {
-        Ok(certificates)
     }
 }
 

@@ -3,6 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mintmark_cli_common::bundle;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_client::approvals::send_with_approval;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::pem;
@@ -11,14 +18,7 @@ use mintmark_proto::spire::svid::svid_client::SvidClient;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, SanType};
 use serde::Serialize;
 
-use crate::approvals::send_with_approval;
-use crate::command::bundle;
-use crate::command::entry::document::spiffe_id_to_wire;
 use crate::command::entry::lifetimes;
-use crate::context::Context;
-use crate::duration::Seconds;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// How much shorter than requested a TTL may be without a warning, to allow for request latency.
 const TTL_TOLERANCE: Duration = Duration::from_secs(60);

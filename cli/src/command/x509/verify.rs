@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use mintmark_cli_common::certificates::read_certificates;
+use mintmark_cli_common::context::Context;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::svid::x509::verify::{
     Usage, VerifiedX509Svid, X509SvidError, verify_x509_svid,
@@ -11,8 +14,6 @@ use rustls_pki_types::CertificateDer;
 use serde::Serialize;
 
 use super::inspect;
-use crate::context::Context;
-use crate::failure::{Exit, Failure};
 
 /// The output form of a verified SVID.
 #[derive(Debug, Serialize)]
@@ -84,8 +85,8 @@ pub fn run(
     require_hybrid: bool,
     context: &Context,
 ) -> Result<(), Failure> {
-    let chain = inspect::read_certificates(file, context)?;
-    let anchors = inspect::read_certificates(bundle, context)?;
+    let chain = read_certificates(file, context)?;
+    let anchors = read_certificates(bundle, context)?;
     let trust_domain = inspect::trust_domain_of_chain(&chain)?;
     let bundles = single_bundle_set(&trust_domain, &anchors)?;
     let svid = verify_x509_svid(&chain, &bundles, context.now(), Usage::Either)

@@ -2,6 +2,7 @@
 //!
 //! Errors give the line number and, where possible, a suggested fix.
 
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::text::find_lookalike_character;
 use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
@@ -12,7 +13,6 @@ use serde::de::{
 use super::EntryDocument;
 use crate::command::entry::syntax_errors;
 use crate::command::entry::yaml_mistakes::find_yaml_mistake;
-use crate::failure::{Exit, Failure};
 
 /// The entries in a file, or in one of its documents.
 struct Entries(Vec<EntryDocument>);

@@ -1,10 +1,9 @@
 //! The selectors of an entry, written as text (`unix:uid:1000`) or objects (`{type, value}`), singly or in a list.
 
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
-
-use crate::failure::{Exit, Failure};
 
 /// A selector, as text or as an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

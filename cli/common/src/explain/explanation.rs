@@ -1,5 +1,7 @@
 //! The result of `mintmark explain`: matching entries, near matches and a one-sentence verdict.
 
+use mintmark_client::notice::to_one_line;
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selector;
 use mintmark_proto::mintmark::agentadmin::v1 as agent;
@@ -7,10 +9,8 @@ use mintmark_proto::mintmark::cluster::v1 as cluster;
 use mintmark_proto::mintmark::state::v1 as state;
 use serde::Serialize;
 
-use crate::command::entry::local_selectors::join_reasons;
-use crate::command::entry::selector_typos::describe_problem;
-use crate::output::to_one_line;
-use crate::time_format::format_unix_millis;
+use crate::local_selectors::join_reasons;
+use crate::selector_typos::describe_problem;
 
 /// Which identities a subject receives, and why.
 #[derive(Debug, Default, Serialize)]
@@ -317,7 +317,7 @@ impl Explanation {
     }
 
     /// Returns a short form that fits a small screen: the process's selectors and the closest entries.
-    pub(super) fn summary_fields(&self) -> Vec<(&'static str, String)> {
+    pub fn summary_fields(&self) -> Vec<(&'static str, String)> {
         if self.is_for_any_machine {
             let near = first(&self.registered, 5, RegisteredEntry::difference);
             return vec![("verdict", self.verdict.clone()), ("entries", near)];
@@ -358,7 +358,7 @@ impl Explanation {
     }
 
     /// Returns the full explanation.
-    pub(super) fn fields(&self) -> Vec<(&'static str, String)> {
+    pub fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields = vec![("verdict", self.verdict.clone())];
         if !self.agent.is_empty() {
             let link = if self.agent_connected {

@@ -4,10 +4,10 @@
 
 use std::path::{Component, Path};
 
-use mintmark_identity::token_issuer::TOKEN_SELECTOR_KINDS;
+use mintmark_governance::token_issuer::TOKEN_SELECTOR_KINDS;
+use mintmark_identity::workload_selectors::SELECTOR_KINDS;
+use mintmark_identity::workload_selectors::UNIX_SELECTOR_NAMES as UNIX;
 use mintmark_runtime::config::closest_word;
-use node_agent::workload::registry::SELECTOR_KINDS;
-use node_agent::workload::unix::SELECTOR_NAMES as UNIX;
 
 /// Workload selector types that only SPIRE agents produce. Node selectors have other types.
 const SPIRE_ONLY_TYPES: [&str; 3] = ["systemd", "windows", "slurm"];

@@ -1,20 +1,33 @@
-//! Reads a join token from a file, a pipe or the terminal, keeping it off the command line, which all local users can
-//! see.
+//! Identifies join tokens, and reads them from a file, a pipe or the terminal. The command line is visible to all local
+//! users.
 //!
-//! The user is prompted only if a token is needed, and a file's encoding and line endings do not matter. Tokens are
-//! created in `command::token`.
+//! The user is prompted only if a token is needed, and a file's encoding and line endings do not matter.
 
 use std::io::IsTerminal as _;
 use std::path::Path;
 
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_state::join_token_leaf_subject;
+use sha2::{Digest as _, Sha256};
+
 use crate::context::Context;
-use crate::failure::{Exit, Failure};
-use crate::output::print_note;
 
 /// Longer than any token, so that a file with other content is detected.
 const LENGTH_MAX: usize = 1_024;
 const MISSING_TOKEN_HINT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
                     server of the cluster make one";
+
+/// Returns the ID of a token.
+pub fn token_id(token: &str) -> String {
+    join_token_leaf_subject(&Sha256::digest(token))
+}
+
+/// Returns true if the entry was created by a join token that names a node alias. Without it, the alias would have no
+/// agent.
+pub fn is_join_token_alias(id: &str) -> bool {
+    id.starts_with("join-token-")
+}
 
 /// Reads the token from `token` or `file`. If neither is given and `is_required` is set, prompts on a terminal.
 pub fn read_join_token(

@@ -1,0 +1,181 @@
+//! Explains why no process on this node can match a selector, such as a nonexistent path or user.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use mintmark_runtime::accounts;
+use mintmark_runtime::disk::Disk;
+
+/// Magic number of native executables.
+const PROGRAM_MAGIC: &[u8] = b"\x7fELF";
+/// Maximum number of bytes read from a script's first line.
+const SCRIPT_LINE_MAX: u64 = 256;
+
+/// Joins all reasons into one message, so that the user can fix them at once.
+pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
+    reasons.reduce(|text, next| match text.ends_with('?') {
+        true => format!("{text} Also, {next}"),
+        false => format!("{text}, and {next}"),
+    })
+}
+
+/// Explains why no local process can match the selector, as far as that can be determined.
+pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> {
+    let (name, value) = selector.strip_prefix("unix:")?.split_once(':')?;
+    match name {
+        "path" => doubt_about_path(value, disk),
+        "user" => match accounts::user_by_name(value) {
+            Ok(None) => Some(absent_name("user", "uid", value)),
+            _ => None,
+        },
+        "group" => match accounts::group_id(value) {
+            Ok(None) => Some(absent_name("group", "gid", value)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
+    match name.bytes().all(|byte| byte.is_ascii_digit()) {
+        true => format!("there is no {kind} called {name}; did you mean unix:{by_number}:{name}?"),
+        false => format!("there is no {kind} {name} on this machine yet"),
+    }
+}
+
+/// Checks a path selector. The kernel reports the resolved executable, not a symlink to it or a script that it
+/// interprets.
+fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
+    let path = Path::new(text);
+    let real = match path.canonicalize() {
+        Ok(real) => real,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Some(format!("there is no {text} on this machine yet"));
+        }
+        Err(_) => return None,
+    };
+    if real.is_dir() {
+        return Some(format!("{text} is a folder"));
+    }
+    if let Some(interpreter) = interpreter(&real, disk) {
+        return Some(format!(
+            "{text} is a script, and its processes have the path of {interpreter}; to tell scripts apart, let each run as a \
+             user of its own, or give their entries hints"
+        ));
+    }
+    if disk
+        .read_from(&real, 0, SCRIPT_LINE_MAX)
+        .is_ok_and(|start| !start.is_empty() && !start.starts_with(PROGRAM_MAGIC))
+    {
+        return Some(format!(
+            "{text} is no program, and its processes have the path of what reads it, such as python3; to tell scripts apart, \
+             let each run as a user of its own"
+        ));
+    }
+    let real = real.display();
+    (real.to_string() != text).then(|| format!("{text} is a link; did you mean unix:path:{real}?"))
+}
+
+/// Returns the interpreter in a script's shebang line.
+fn interpreter(path: &Path, disk: &dyn Disk) -> Option<String> {
+    let start = disk.read_from(path, 0, SCRIPT_LINE_MAX).ok()?;
+    let line = start.strip_prefix(b"#!")?;
+    let line = line.split(|byte| *byte == b'\n').next()?;
+    let line = String::from_utf8_lossy(line);
+    let mut words = line.split_whitespace();
+    let program = words.next()?;
+    if program.ends_with("/env") {
+        return words.find(|word| !word.starts_with('-')).map(str::to_owned);
+    }
+    let real = Path::new(program).canonicalize();
+    Some(real.map_or_else(|_| program.to_owned(), |real| real.display().to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use mintmark_runtime::disk::OsDisk;
+
+    use super::*;
+
+    #[test]
+    fn all_reasons_are_told() {
+        let joined = |selectors: &[&str]| {
+            let doubts = selectors
+                .iter()
+                .filter_map(|one| no_local_match_reason(one, &OsDisk));
+            join_reasons(doubts)
+        };
+        assert_eq!(joined(&["unix:user:root"]), None);
+        assert_eq!(
+            joined(&["unix:user:ghost", "unix:uid:1", "unix:path:/no/such"]).as_deref(),
+            Some(
+                "there is no user ghost on this machine yet, and there is no /no/such on this machine yet"
+            )
+        );
+        let told = joined(&["unix:user:0", "unix:path:/no/such"]).unwrap();
+        assert!(
+            told.ends_with("unix:uid:0? Also, there is no /no/such on this machine yet"),
+            "{told}"
+        );
+    }
+
+    #[test]
+    fn what_no_process_here_has_is_doubted_and_nothing_else_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        let path = |name: &str| root.join(name).display().to_string();
+        for (name, text) in [
+            ("shop.py", "#!/usr/bin/env python3\n"),
+            ("client.py", "import ssl\n"),
+            ("shop", "\u{7f}ELF"),
+        ] {
+            let written = OsDisk.write_atomic(&root.join(name), text.as_bytes(), 0o755);
+            written.unwrap();
+        }
+        symlink(root.join("shop"), root.join("link")).unwrap();
+        for (selector, says) in [
+            (
+                format!("unix:path:{}", path("shpo")),
+                "there is no /".to_owned(),
+            ),
+            (
+                format!("unix:path:{}", path("shop.py")),
+                "the path of python3".to_owned(),
+            ),
+            (
+                format!("unix:path:{}", path("client.py")),
+                "is no program".to_owned(),
+            ),
+            (
+                format!("unix:path:{}", path("link")),
+                format!("did you mean unix:path:{}?", path("shop")),
+            ),
+            (
+                format!("unix:path:{}", root.display()),
+                "is a folder".to_owned(),
+            ),
+            (
+                "unix:user:ghost-of-nobody".to_owned(),
+                "there is no user".to_owned(),
+            ),
+            (
+                "unix:user:0".to_owned(),
+                "did you mean unix:uid:0?".to_owned(),
+            ),
+            (
+                "unix:group:0".to_owned(),
+                "did you mean unix:gid:0?".to_owned(),
+            ),
+        ] {
+            let told = no_local_match_reason(&selector, &OsDisk);
+            let told = told.unwrap_or_else(|| panic!("{selector} passes"));
+            assert!(told.contains(&says), "{told}");
+        }
+        let good = format!("unix:path:{}", path("shop"));
+        for good in [&good, "unix:user:root", "unix:uid:4242", "k8s:ns:web"] {
+            assert_eq!(no_local_match_reason(good, &OsDisk), None, "{good}");
+        }
+    }
+}

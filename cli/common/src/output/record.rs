@@ -1,0 +1,225 @@
+//! One description of a result, from which the table, the detail view, JSON and YAML are rendered.
+
+use std::borrow::Cow;
+
+use serde::ser::{Error as _, SerializeMap as _};
+use serde::{Serialize, Serializer};
+
+use super::value::Value;
+
+/// Builds a [`Record`] from lines of the form `KEY: VALUE => OPTIONS;`.
+///
+/// `KEY` is the name in JSON and YAML, or `_` for a field that only humans see. `VALUE` is anything that implements
+/// `Serialize`, and is borrowed. `OPTIONS` are methods of [`Field`]. Every format keeps the order of the lines.
+///
+/// ```text
+/// record! {
+///     "id": grant.id.to_string() => column("ID"), label("grant");
+///     "until": grant.until => optional, wide("UNTIL"), label("until");
+///     _: "run `mintmark grant list`" => label("next");
+/// }
+/// ```
+#[macro_export]
+macro_rules! record {
+    (@key _) => { None };
+    (@key $key:expr) => { Some($key) };
+    ($($key:tt : $value:expr $(=> $($option:ident $(($argument:expr))?),+)?);* $(;)?) => {
+        $crate::output::Record::new(vec![$(
+            $crate::output::Field::new($crate::record!(@key $key), &$value) $($(.$option($($argument)?))+)?
+        ),*])
+    };
+}
+
+/// The result of a command, or one item of a list. Built with [`record!`].
+#[derive(Debug, Clone, Default)]
+pub struct Record(Vec<Field>);
+
+impl Record {
+    pub fn new(fields: Vec<Field>) -> Self {
+        Self(fields)
+    }
+
+    /// Appends the fields of `other`.
+    #[must_use]
+    pub fn and(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+
+    /// Returns the title and cell of each column. The columns of `-o wide` come last.
+    pub fn columns(&self, wide: bool) -> impl Iterator<Item = (&'static str, String)> {
+        let all = self.0.iter();
+        let narrow = all
+            .clone()
+            .filter_map(|it| Some((it.column?, it.to_cell())));
+        let extra = all.filter(move |_| wide);
+        narrow.chain(extra.filter_map(|it| Some((it.wide?, it.to_cell()))))
+    }
+
+    /// Returns the label and text of each line of the detail view.
+    pub fn lines(&self) -> impl Iterator<Item = (&str, String)> {
+        self.0.iter().filter_map(|field| {
+            let (label, text) = (field.label.as_deref()?, field.to_text("\n"));
+            (!field.is_line_optional || !text.is_empty()).then_some((label, text))
+        })
+    }
+
+    pub(super) fn has_short_ids(&self) -> bool {
+        self.0.iter().any(|field| field.has_short_ids)
+    }
+}
+
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut entries = Vec::with_capacity(self.0.len());
+        for field in &self.0 {
+            let value = || field.value.as_ref().map_err(S::Error::custom);
+            match field.key {
+                Key::Hidden => {}
+                Key::Named(key) => entries.push((key, value()?)),
+                Key::Flattened => entries.extend(value()?.entries()),
+            }
+        }
+        let mut map = serializer.serialize_map(Some(entries.len()))?;
+        for (key, value) in entries {
+            map.serialize_entry(key, value)?;
+        }
+        map.end()
+    }
+}
+
+/// How a field appears in JSON and YAML.
+#[derive(Debug, Clone, Copy)]
+enum Key {
+    Hidden,
+    Named(&'static str),
+    Flattened,
+}
+
+/// A value, and where each format shows it.
+///
+/// By default, humans see the items of a list separated by commas in a table and by newlines in the detail view, and
+/// `None` as a dash.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Field {
+    key: Key,
+    /// A serialization error is reported only if JSON or YAML is printed.
+    value: Result<Value, String>,
+    column: Option<&'static str>,
+    wide: Option<&'static str>,
+    label: Option<Cow<'static, str>>,
+    text: Option<String>,
+    cell: Option<String>,
+    is_line_optional: bool,
+    has_short_ids: bool,
+}
+
+impl Field {
+    pub fn new<T: Serialize + ?Sized>(key: Option<&'static str>, value: &T) -> Self {
+        Self::with_value(key, Value::of(value))
+    }
+
+    fn with_value(key: Option<&'static str>, value: serde_json::Result<Value>) -> Self {
+        Self {
+            key: key.map_or(Key::Hidden, Key::Named),
+            value: value.map_err(|error| error.to_string()),
+            column: None,
+            wide: None,
+            label: None,
+            text: None,
+            cell: None,
+            is_line_optional: false,
+            has_short_ids: false,
+        }
+    }
+
+    /// Omits the key from JSON and YAML if the value is `None`.
+    pub fn optional(self) -> Self {
+        self.omit_if(|value| matches!(value, Value::Null))
+    }
+
+    /// Omits the key from JSON and YAML if the value is `None`, empty, false or zero.
+    pub fn omit_empty(self) -> Self {
+        self.omit_if(Value::is_default)
+    }
+
+    fn omit_if(mut self, is_omitted: fn(&Value) -> bool) -> Self {
+        if self.value.as_ref().is_ok_and(is_omitted) {
+            self.key = Key::Hidden;
+        }
+        self
+    }
+
+    /// Puts the keys of the value, a struct or a map, directly into the record's JSON and YAML.
+    pub fn flatten(mut self) -> Self {
+        self.key = Key::Flattened;
+        self
+    }
+
+    /// Shows the value in the table. `-o name` prints the first column.
+    pub fn column(mut self, title: &'static str) -> Self {
+        self.column = Some(title);
+        self
+    }
+
+    /// Shows the value in the table with `-o wide`.
+    pub fn wide(mut self, title: &'static str) -> Self {
+        self.wide = Some(title);
+        self
+    }
+
+    /// Shows the value in the detail view. `-o name` prints the first line.
+    pub fn label(mut self, label: impl Into<Cow<'static, str>>) -> Self {
+        self.label = Some(label.into());
+        self
+    }
+
+    /// Shows the value in the detail view, unless its text is empty.
+    pub fn optional_label(mut self, label: impl Into<Cow<'static, str>>) -> Self {
+        self.is_line_optional = true;
+        self.label(label)
+    }
+
+    /// Sets the text that humans see instead of the value.
+    pub fn text(mut self, text: impl Into<String>) -> Self {
+        self.text = Some(text.into());
+        self
+    }
+
+    /// Sets the text that humans see if it would otherwise be empty.
+    pub fn or(self, text: &str) -> Self {
+        if self.to_text("").is_empty() {
+            return self.text(text);
+        }
+        self
+    }
+
+    /// Sets the text for the table only.
+    pub fn cell(mut self, text: impl Into<String>) -> Self {
+        self.cell = Some(text.into());
+        self
+    }
+
+    /// Declares that commands accept a suffix of this ID, so that terminals can shorten the IDs in its row.
+    pub fn short_ids(mut self) -> Self {
+        self.has_short_ids = true;
+        self
+    }
+
+    fn to_text(&self, separator: &str) -> String {
+        match (&self.text, &self.value) {
+            (Some(text), _) => text.clone(),
+            (None, Ok(value)) => value.to_text(separator),
+            (None, Err(_)) => String::new(),
+        }
+    }
+
+    fn to_cell(&self) -> String {
+        match (&self.cell, &self.text, &self.value) {
+            (Some(cell), _, _) => cell.clone(),
+            (None, None, Ok(Value::Null)) => "-".to_owned(),
+            _ => self.to_text(","),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! SPIFFE IDs as users type them and as SPIRE's API carries them.
+
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::spire::types;
+use mintmark_runtime::config::closest_word;
+
+use crate::agent_presence::strip_trust_domain;
+
+/// Parses a SPIFFE ID. `field` names the flag or key in the error.
+pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Failure> {
+    let parsed: SpiffeId = text.parse().map_err(|e| {
+        Failure::new(
+            "MM-3203",
+            Exit::Usage,
+            format!("{field} is not a SPIFFE ID: `{text}`"),
+        )
+        .with_cause(&e)
+        .with_next_step("write spiffe://<trust domain>/<path>")
+    })?;
+    Ok(types::Spiffeid {
+        trust_domain: parsed.trust_domain().as_str().to_owned(),
+        path: parsed.path().to_owned(),
+    })
+}
+
+pub fn spiffe_id_from_wire(id: &types::Spiffeid) -> String {
+    format!("spiffe://{}{}", id.trust_domain, id.path)
+}
+
+/// Returns the SPIFFE ID with the most similar path.
+pub fn closest_id<'a>(id: &str, ids: &'a [String]) -> Option<&'a str> {
+    let paths: Vec<&str> = ids.iter().map(|id| strip_trust_domain(id)).collect();
+    let near = closest_word(strip_trust_domain(id), &paths)?;
+    let position = paths.iter().position(|path| *path == near)?;
+    ids.get(position).map(String::as_str)
+}
