@@ -17,10 +17,10 @@ use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClien
 use mintmark_proto::mintmark::signin::v1::ListKeysRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::state::v1::AuthorityState;
-use serde::Serialize;
 use tonic::transport::Channel;
 
-use crate::output::TableRow;
+use crate::output::Record;
+use crate::record;
 
 /// How long expired items stay in the list, in case they are still needed.
 const RECENTLY_EXPIRED_WINDOW: Duration = Duration::from_secs(86_400);
@@ -28,7 +28,7 @@ const RECENTLY_EXPIRED_WINDOW: Duration = Duration::from_secs(86_400);
 const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 /// An item with an expiry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpiringItem {
     pub kind: &'static str,
     /// Display name.
@@ -38,11 +38,20 @@ pub struct ExpiringItem {
     pub expires_at: String,
     /// The impact of the expiry.
     pub then: &'static str,
-    #[serde(skip)]
     pub end: Timestamp,
 }
 
 impl ExpiringItem {
+    pub fn describe(&self) -> Record {
+        record! {
+            "kind": self.kind => column("KIND");
+            "name": self.name => column("NAME");
+            "id": self.id => wide("ID"), short_ids;
+            "expires_at": self.expires_at => column("EXPIRES");
+            "then": self.then => column("THEN");
+        }
+    }
+
     fn new(
         kind: &'static str,
         name: String,
@@ -58,29 +67,6 @@ impl ExpiringItem {
             then,
             end,
         }
-    }
-}
-
-impl TableRow for ExpiringItem {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["KIND", "NAME", "EXPIRES", "THEN"];
-        titles.extend(wide.then_some("ID"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.kind.to_owned(),
-            self.name.clone(),
-            self.expires_at.clone(),
-            self.then.to_owned(),
-        ];
-        cells.extend(wide.then(|| self.id.clone()));
-        cells
-    }
-
-    fn has_short_ids() -> bool {
-        true
     }
 }
 

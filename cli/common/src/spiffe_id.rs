@@ -18,10 +18,7 @@ pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Fai
         .with_cause(&e)
         .with_next_step("write spiffe://<trust domain>/<path>")
     })?;
-    Ok(types::Spiffeid {
-        trust_domain: parsed.trust_domain().as_str().to_owned(),
-        path: parsed.path().to_owned(),
-    })
+    Ok((&parsed).into())
 }
 
 pub fn spiffe_id_from_wire(id: &types::Spiffeid) -> String {

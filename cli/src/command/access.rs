@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_client::grants::list_grants;
+use mintmark_client::grants::{list_grants, parse_grant};
 use mintmark_client::notice::print_note;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::compliance::v1 as wire;
 use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClient;
 use mintmark_runtime::config::DurationText;
-use serde::Serialize;
 
 use super::grant;
 use super::grant::EndTime;
@@ -65,20 +64,6 @@ pub struct ConfirmArgs {
     review_by: EndTime,
 }
 
-/// A grant in the review output.
-#[derive(Debug, Serialize)]
-struct ReviewDocument {
-    id: String,
-    role: &'static str,
-    scope: String,
-    who: Vec<String>,
-    review: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    review_by: Option<String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    basis: String,
-}
-
 pub async fn run(command: AccessCommand, context: &Context) -> Result<(), Failure> {
     match command {
         AccessCommand::Review(args) => review(&args, context).await,
@@ -97,18 +82,19 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
     });
     // Grants without a review date sort last.
     grants.sort_by_key(|grant| grant.review_by.map_or(i64::MAX, Timestamp::unix_millis));
-    let documents = grants.iter().map(|grant| ReviewDocument {
-        id: grant.id.to_string(),
-        role: grant.role.name(),
-        scope: grant.scope.to_string(),
-        who: grant.who.iter().map(ToString::to_string).collect(),
-        review: review_state(grant, now, args.within.0),
-        review_by: grant.review_by.map(|end| end.to_string()),
-        basis: grant.basis.clone(),
+    let records = grants.iter().map(|grant| {
+        record! {
+            "id": grant.id.to_string() => column("ID");
+            "role": grant.role.name() => column("ROLE");
+            "scope": grant.scope => column("SCOPE");
+            "who": grant.who => column("WHO");
+            "review": review_state(grant, now, args.within.0) => column("REVIEW");
+            "review_by": grant.review_by => optional, column("REVIEW BY");
+            "basis": grant.basis => omit_empty, wide("BASIS");
+        }
     });
-    let documents: Vec<_> = documents.collect();
-    context.output.print_list(&documents, "grants to review")?;
-    if !documents.is_empty() && !context.output.is_machine_readable() {
+    context.output.print_records(records, "grants to review")?;
+    if !grants.is_empty() && !context.output.is_machine_readable() {
         print_note(
             "Confirm them with `mintmark access confirm`, or end them with `mintmark grant delete`.",
         );
@@ -134,7 +120,7 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client = ComplianceClient::new(channel);
     let review_by = args.review_by.resolve(context.now());
-    let mut documents = Vec::new();
+    let mut grants = Vec::new();
     for id in &args.ids {
         let asked = wire::ConfirmGrantRequest {
             id: id.to_string(),
@@ -148,30 +134,9 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
             }
             _ => failure,
         })?;
-        documents.push(grant::to_document(confirmed.grant.as_ref(), context)?);
+        grants.push(parse_grant(confirmed.grant.as_ref())?);
     }
-    grant::print_grants(&documents, context)
-}
-
-impl TableRow for ReviewDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "ROLE", "SCOPE", "WHO", "REVIEW", "REVIEW BY"];
-        titles.extend(wide.then_some("BASIS"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.role.to_owned(),
-            self.scope.clone(),
-            self.who.join(","),
-            self.review.to_owned(),
-            self.review_by.clone().unwrap_or_else(|| "-".to_owned()),
-        ];
-        cells.extend(wide.then(|| self.basis.clone()));
-        cells
-    }
+    grant::print_grants(&grants, context)
 }
 
 #[cfg(test)]

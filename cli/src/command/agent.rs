@@ -10,7 +10,8 @@ use mintmark_cli_common::agent_presence::{
     DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
 };
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
@@ -25,7 +26,6 @@ use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::list_agents_request::Filter;
 use mintmark_proto::spire::types;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use self::lookup::find_agent;
@@ -98,133 +98,61 @@ Examples:
     Prune(PruneArgs),
 }
 
-/// The output form of an attested node.
-#[derive(Debug, Serialize)]
-struct AgentDocument {
+/// An agent's record, and the presence that the servers report for it.
+#[derive(Debug)]
+struct AttestedAgent {
     id: String,
-    attestation_type: String,
-    selectors: Vec<String>,
-    x509_svid_serial_number: String,
-    /// The serial number as shown by `mintmark x509 fetch` and the audit log.
-    serial: String,
-    x509_svid_expires_at: i64,
-    banned: bool,
-    can_reattest: bool,
-    /// Node names that entries refer to. They survive re-attestation.
-    names: Vec<String>,
-    /// Host name reported by the agent.
-    host: String,
-    /// When a server last saw the agent, if known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_seen_at: Option<i64>,
-    connected: bool,
-    #[serde(skip)]
+    wire: types::Agent,
     sight: AgentSight,
-    #[serde(skip)]
-    now: Option<Timestamp>,
 }
 
-impl AgentDocument {
-    fn from_wire(agent: &types::Agent, now: Timestamp) -> Self {
+impl AttestedAgent {
+    fn new(wire: types::Agent) -> Self {
+        let id = wire.id.as_ref().map(spiffe_id_from_wire);
         Self {
-            id: agent
-                .id
-                .as_ref()
-                .map(spiffe_id_from_wire)
-                .unwrap_or_default(),
-            attestation_type: agent.attestation_type.clone(),
-            selectors: agent
-                .selectors
-                .iter()
-                .map(|s| format!("{}:{}", s.r#type, s.value))
-                .collect(),
-            x509_svid_serial_number: agent.x509svid_serial_number.clone(),
-            serial: hexadecimal(&agent.x509svid_serial_number),
-            x509_svid_expires_at: agent.x509svid_expires_at,
-            banned: agent.banned,
-            can_reattest: agent.can_reattest,
-            names: Vec::new(),
-            host: String::new(),
-            last_seen_at: None,
-            connected: false,
+            id: id.unwrap_or_default(),
+            wire,
             sight: AgentSight::default(),
-            now: Some(now),
-        }
-    }
-
-    /// Adds the presence information from the servers.
-    fn seen(self, sight: AgentSight) -> Self {
-        let last_seen = Timestamp::from_unix_millis(sight.last_seen_ms).unix_secs();
-        Self {
-            names: sight.names.clone(),
-            host: sight.host.clone(),
-            last_seen_at: (last_seen != 0).then_some(last_seen),
-            connected: sight.connected,
-            sight,
-            ..self
-        }
-    }
-
-    fn state(&self) -> &'static str {
-        let expires = Timestamp::from_unix_secs(self.x509_svid_expires_at);
-        if self.banned {
-            "banned"
-        } else if self.now.is_some_and(|now| expires <= now) {
-            "expired"
-        } else {
-            "active"
         }
     }
 
     /// Returns true if the agent's SVID expired before this time, unless it is banned or still awaits its first SVID.
     fn is_gone(&self, before: Timestamp) -> bool {
-        let expires = self.x509_svid_expires_at;
-        !self.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before
+        let expires = self.wire.x509svid_expires_at;
+        !self.wire.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before
     }
 
-    fn expires(&self) -> String {
-        Timestamp::from_unix_secs(self.x509_svid_expires_at).to_string()
-    }
-}
-
-impl TableRow for AgentDocument {
-    fn has_short_ids() -> bool {
-        true
-    }
-
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "STATE", "NAME", "HOST", "LAST SEEN"];
-        titles.extend(["ATTESTED BY", "SVID EXPIRES"]);
-        if wide {
-            titles.extend(["SERIAL", "SELECTORS"]);
+    fn describe(&self, now: Timestamp) -> Record {
+        let Self { id, wire, sight } = self;
+        let expires = Timestamp::from_unix_secs(wire.x509svid_expires_at);
+        let state = match (wire.banned, expires <= now) {
+            (true, _) => "banned",
+            (false, true) => "expired",
+            (false, false) => "active",
+        };
+        let selectors = wire.selectors.iter();
+        let selectors = Vec::from_iter(selectors.map(|s| format!("{}:{}", s.r#type, s.value)));
+        record! {
+            "id": id => column("ID"), label("id"), short_ids;
+            _: state => column("STATE"), label("state");
+            _: sight.names => column("NAME"), label("name"), cell(format_node_names(sight));
+            _: sight.host => column("HOST"), label("host");
+            _: format_last_seen(sight) => column("LAST SEEN"), label("last seen");
+            "attestation_type": wire.attestation_type => column("ATTESTED BY"), label("attested by");
+            "selectors": selectors => label("selectors");
+            "x509_svid_serial_number": wire.x509svid_serial_number;
+            "serial": hexadecimal(&wire.x509svid_serial_number) => wide("SERIAL"), label("serial");
+            _: selectors => wide("SELECTORS");
+            "x509_svid_expires_at": wire.x509svid_expires_at;
+            _: expires => column("SVID EXPIRES"), label("svid expires");
+            "banned": wire.banned;
+            "can_reattest": wire.can_reattest;
+            "names": sight.names;
+            "host": sight.host;
+            "last_seen_at": Timestamp::from_unix_millis(sight.last_seen_ms).unix_secs() => omit_empty;
+            "connected": sight.connected;
         }
-        titles
     }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.state().to_owned(),
-            format_node_names(&self.sight),
-            self.host.clone(),
-            format_last_seen(&self.sight),
-            self.attestation_type.clone(),
-            self.expires(),
-        ];
-        if wide {
-            cells.extend([self.serial.clone(), self.selectors.join(",")]);
-        }
-        cells
-    }
-}
-
-/// The output of a ban or eviction.
-#[derive(Debug, Default, Serialize)]
-struct AgentActionDocument {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    banned: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    evicted: Option<String>,
 }
 
 pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure> {
@@ -248,73 +176,53 @@ async fn administer(command: AgentCommand, context: &Context) -> Result<(), Fail
     match command {
         AgentCommand::Run(_) | AgentCommand::Init(_) => Ok(()),
         AgentCommand::List(freshness) => {
-            let agents = list(&mut client, freshness.consistency, None, context).await?;
+            let agents = list(&mut client, freshness.consistency, None).await?;
             let agents = with_sights(agents, &channel).await;
-            context.output.print_list(&agents, "agents")?;
-            tell_shared_names(&agents);
+            let records = agents.iter().map(|agent| agent.describe(context.now()));
+            context.output.print_records(records, "agents")?;
+            warn_about_duplicate_names(&agents);
             Ok(())
         }
         AgentCommand::Show { id, freshness } => {
             let asked = wire::GetAgentRequest {
-                id: Some(find_agent(&channel, &id, context).await?),
+                id: Some(find_agent(&channel, &id).await?),
                 output_mask: None,
             };
             let agent = freshness
                 .consistency
                 .send_request("show the agent", asked, |asked| client.get_agent(asked))
                 .await?;
-            let agent = vec![AgentDocument::from_wire(&agent, context.now())];
+            let agent = vec![AttestedAgent::new(agent)];
             let Some(agent) = with_sights(agent, &channel).await.pop() else {
                 return Ok(());
             };
-            let fields = [
-                ("id", agent.id.clone()),
-                ("state", agent.state().to_owned()),
-                ("name", agent.names.join("\n")),
-                ("host", agent.host.clone()),
-                ("last seen", format_last_seen(&agent.sight)),
-                ("attested by", agent.attestation_type.clone()),
-                ("selectors", agent.selectors.join("\n")),
-                ("serial", agent.serial.clone()),
-                ("svid expires", agent.expires()),
-            ];
-            context.output.print_item(&agent, &fields)
+            context.output.print_record(&agent.describe(context.now()))
         }
         AgentCommand::Ban { id } => {
-            let whole = find_agent(&channel, &id, context).await?;
+            let whole = find_agent(&channel, &id).await?;
             let id = spiffe_id_from_wire(&whole);
             let asked = wire::BanAgentRequest { id: Some(whole) };
             send_request("ban the agent", client.ban_agent(asked)).await?;
-            let fields = [("banned", id.clone())];
-            context.output.print_item(
-                &AgentActionDocument {
-                    banned: Some(id),
-                    ..AgentActionDocument::default()
-                },
-                &fields,
-            )
+            context
+                .output
+                .print_record(&record! { "banned": id => label("banned") })
         }
         AgentCommand::Evict { id } => {
-            let whole = find_agent(&channel, &id, context).await?;
+            let whole = find_agent(&channel, &id).await?;
             let id = spiffe_id_from_wire(&whole);
             let asked = wire::DeleteAgentRequest { id: Some(whole) };
             send_request("evict the agent", client.delete_agent(asked)).await?;
-            let fields = [("evicted", id.clone())];
-            context.output.print_item(
-                &AgentActionDocument {
-                    evicted: Some(id),
-                    ..AgentActionDocument::default()
-                },
-                &fields,
-            )
+            context
+                .output
+                .print_record(&record! { "evicted": id => label("evicted") })
         }
         AgentCommand::Prune(args) => prune::run(&channel, &args, context).await,
     }
 }
 
 /// Warns about nodes that joined with the same name. Banned agents are ignored, since they receive no SVIDs.
-fn tell_shared_names(agents: &[AgentDocument]) {
-    let admitted = agents.iter().filter(|agent| !agent.banned);
+fn warn_about_duplicate_names(agents: &[AttestedAgent]) {
+    let admitted = agents.iter().filter(|agent| !agent.wire.banned);
     for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
         let (what, fix) = (shared.problem_description(), shared.fix());
         print_note(&format!(
@@ -333,8 +241,7 @@ async fn list(
     client: &mut AgentClient<Channel>,
     consistency: Consistency,
     filter: Option<Filter>,
-    context: &Context,
-) -> Result<Vec<AgentDocument>, Failure> {
+) -> Result<Vec<AttestedAgent>, Failure> {
     let mut agents = Vec::new();
     let mut page_token = String::new();
     for _ in 0..PAGES_MAX {
@@ -347,9 +254,7 @@ async fn list(
         let response = consistency
             .send_request("list agents", asked, |asked| client.list_agents(asked))
             .await?;
-        let now = context.now();
-        let page = response.agents.iter();
-        agents.extend(page.map(|agent| AgentDocument::from_wire(agent, now)));
+        agents.extend(response.agents.into_iter().map(AttestedAgent::new));
         page_token = response.next_page_token;
         if page_token.is_empty() {
             break;
@@ -359,7 +264,7 @@ async fn list(
 }
 
 /// Fetches presence information and adds it to the agents.
-async fn with_sights(agents: Vec<AgentDocument>, channel: &Channel) -> Vec<AgentDocument> {
+async fn with_sights(agents: Vec<AttestedAgent>, channel: &Channel) -> Vec<AttestedAgent> {
     let mut sights = BTreeMap::new();
     for page in agents.chunks(AGENTS_PER_QUERY_MAX) {
         let ids = page.iter().map(|agent| agent.id.clone());
@@ -367,7 +272,7 @@ async fn with_sights(agents: Vec<AgentDocument>, channel: &Channel) -> Vec<Agent
     }
     let seen = agents.into_iter().map(|agent| {
         let sight = sights.remove(&agent.id).unwrap_or_default();
-        agent.seen(sight)
+        AttestedAgent { sight, ..agent }
     });
     seen.collect()
 }
@@ -390,7 +295,7 @@ mod tests {
                 banned,
                 ..types::Agent::default()
             };
-            AgentDocument::from_wire(&agent, Timestamp::from_unix_secs(1_000))
+            AttestedAgent::new(agent)
         };
         let before = Timestamp::from_unix_secs(500);
         assert!(agent(499, false).is_gone(before));

@@ -8,21 +8,20 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
-use mintmark_cli_common::browser;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::{browser, record};
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::remote::callback::BrowserCallback;
 use mintmark_client::remote::session::signed_in_identity;
-use mintmark_client::time_format::format_unix_millis;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_governance::webauthn::der_to_fixed_width_signature;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1 as wire;
-use serde::Serialize;
 
 use super::login;
 
@@ -75,61 +74,15 @@ pub struct AddArgs {
     callback_port: u16,
 }
 
-/// The output form of an authenticator.
-#[derive(Debug, Serialize)]
-struct AuthenticatorDocument {
-    id: String,
-    name: String,
-    operator: String,
-    state: &'static str,
-    added_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    withdrawn_at: Option<String>,
-}
-
-impl From<wire::Authenticator> for AuthenticatorDocument {
-    fn from(wire: wire::Authenticator) -> Self {
-        let is_withdrawn = wire.withdrawn_at_ms != 0;
-        Self {
-            id: wire.id,
-            name: wire.name,
-            operator: wire.operator,
-            state: if is_withdrawn { "withdrawn" } else { "active" },
-            added_at: format_unix_millis(wire.added_at_ms),
-            withdrawn_at: is_withdrawn.then(|| format_unix_millis(wire.withdrawn_at_ms)),
-        }
-    }
-}
-
-impl AuthenticatorDocument {
-    fn print(&self, context: &Context) -> Result<(), Failure> {
-        let fields = [
-            ("authenticator", self.id.clone()),
-            ("name", self.name.clone()),
-            ("operator", self.operator.clone()),
-            ("state", self.state.to_owned()),
-            ("added", self.added_at.clone()),
-        ];
-        context.output.print_item(self, &fields)
-    }
-}
-
-impl TableRow for AuthenticatorDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "NAME", "STATE", "ADDED"];
-        titles.extend(wide.then_some("OPERATOR"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.state.to_owned(),
-            self.added_at.clone(),
-        ];
-        cells.extend(wide.then(|| self.operator.clone()));
-        cells
+fn describe(authenticator: &wire::Authenticator) -> Record {
+    let withdrawn_at = format_optional_unix_millis(authenticator.withdrawn_at_ms);
+    record! {
+        "id": authenticator.id => column("ID"), label("authenticator");
+        "name": authenticator.name => column("NAME"), label("name");
+        "operator": authenticator.operator => wide("OPERATOR"), label("operator");
+        "state": if withdrawn_at.is_some() { "withdrawn" } else { "active" } => column("STATE"), label("state");
+        "added_at": format_unix_millis(authenticator.added_at_ms) => column("ADDED"), label("added");
+        "withdrawn_at": withdrawn_at => optional;
     }
 }
 
@@ -140,15 +93,16 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
             let mut client = connect_approvals(context).await?;
             let asked = client.list_authenticators(wire::ListAuthenticatorsRequest {});
             let found = send_request("list the authenticators", asked).await?;
-            let all = found.authenticators.into_iter();
-            let all: Vec<AuthenticatorDocument> = all.map(Into::into).collect();
-            context.output.print_list(&all, "authenticators")
+            let records = found.authenticators.iter().map(describe);
+            context.output.print_records(records, "authenticators")
         }
         AuthenticatorCommand::Withdraw { id } => {
             let mut client = connect_approvals(context).await?;
             let asked = client.withdraw_authenticator(wire::WithdrawAuthenticatorRequest { id });
             let done = send_request("withdraw the authenticator", asked).await?;
-            AuthenticatorDocument::from(done.authenticator.unwrap_or_default()).print(context)
+            context
+                .output
+                .print_record(&describe(&done.authenticator.unwrap_or_default()))
         }
     }
 }
@@ -191,7 +145,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         login::reauthenticate(context).await?;
         added = send_authenticator(&authenticator, context).await;
     }
-    AuthenticatorDocument::from(added?).print(context)
+    context.output.print_record(&describe(&added?))
 }
 
 async fn send_authenticator(

@@ -4,17 +4,18 @@ mod rotate;
 
 use clap::{Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::remote::session::is_session_signed_by_revoked_authority;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::mintmark::state::v1::AuthorityState as Life;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
@@ -95,75 +96,26 @@ pub enum AuthorityKindArg {
     Jwt,
 }
 
-#[derive(Serialize)]
-struct AuthorityDocument {
-    id: String,
-    kind: &'static str,
-    state: &'static str,
-    tainted: bool,
-    /// Whether the authority belongs to a SPIRE server running alongside the cluster.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    foreign: bool,
-    hybrid: bool,
-    not_before: String,
-    not_after: String,
-    published_sequence: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_svid_not_after: Option<String>,
-}
-
-impl TableRow for AuthorityDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "KIND", "STATE", "NOT AFTER"];
-        if wide {
-            titles.extend(["NOT BEFORE", "HYBRID", "SEQUENCE", "LAST SVID UNTIL"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.kind.to_owned(),
-            self.standing(),
-            self.not_after.clone(),
-        ];
-        if wide {
-            let last = self.last_svid_not_after.clone();
-            cells.extend([
-                self.not_before.clone(),
-                self.hybrid.to_string(),
-                self.published_sequence.to_string(),
-                last.unwrap_or_else(|| "-".to_owned()),
-            ]);
-        }
-        cells
-    }
-}
-
-impl AuthorityDocument {
-    fn from_wire(authority: &state::Authority) -> Self {
-        let last = authority.last_svid_not_after_ms;
-        Self {
-            id: authority.id.clone(),
-            kind: kind_name(authority.kind()),
-            state: state_name(authority.state()),
-            tainted: authority.tainted,
-            foreign: authority.foreign,
-            hybrid: authority.hybrid,
-            not_before: Timestamp::from_unix_millis(authority.not_before_ms).to_string(),
-            not_after: Timestamp::from_unix_millis(authority.not_after_ms).to_string(),
-            published_sequence: authority.published_sequence,
-            last_svid_not_after: (last > 0).then(|| Timestamp::from_unix_millis(last).to_string()),
-        }
-    }
-
-    fn standing(&self) -> String {
-        match (self.tainted, self.foreign) {
-            (true, _) => format!("{} tainted", self.state),
-            (false, true) => format!("{} foreign", self.state),
-            (false, false) => self.state.to_owned(),
-        }
+fn describe(authority: &state::Authority) -> Record {
+    let state = state_name(authority.state());
+    let flag = match (authority.tainted, authority.foreign) {
+        (true, _) => " tainted",
+        (false, true) => " foreign",
+        (false, false) => "",
+    };
+    let last_svid = format_optional_unix_millis(authority.last_svid_not_after_ms.max(0));
+    record! {
+        "id": authority.id => column("ID"), label("authority");
+        "kind": kind_name(authority.kind()) => column("KIND"), label("kind");
+        "state": state => column("STATE"), label("state"), text(format!("{state}{flag}"));
+        "tainted": authority.tainted;
+        "foreign": authority.foreign => omit_empty;
+        "hybrid": authority.hybrid;
+        "not_before": format_unix_millis(authority.not_before_ms) => wide("NOT BEFORE");
+        "not_after": format_unix_millis(authority.not_after_ms) => column("NOT AFTER");
+        _: authority.hybrid => wide("HYBRID");
+        "published_sequence": authority.published_sequence => wide("SEQUENCE");
+        "last_svid_not_after": last_svid => optional, wide("LAST SVID UNTIL");
     }
 }
 
@@ -248,9 +200,8 @@ pub(super) async fn list_authorities(
             client.list_authorities(asked)
         })
         .await?;
-    let all = listed.authorities.iter();
-    let authorities: Vec<_> = all.map(AuthorityDocument::from_wire).collect();
-    context.output.print_list(&authorities, "authorities")
+    let records = listed.authorities.iter().map(describe);
+    context.output.print_records(records, "authorities")
 }
 
 async fn prepare(
@@ -258,10 +209,6 @@ async fn prepare(
     kind: AuthorityKindArg,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Prepared {
-        authority_id: String,
-    }
     let kind = match kind {
         AuthorityKindArg::X509 => state::AuthorityKind::X509,
         AuthorityKindArg::Jwt => state::AuthorityKind::Jwt,
@@ -269,16 +216,12 @@ async fn prepare(
     let asked = wire::PrepareAuthorityRequest { kind: kind.into() };
     let call = async |asked| client.prepare_authority(asked).await;
     let made = send_with_approval(context, "prepare an authority", asked, call).await?;
-    let authority_id = made.authority_id;
     let next =
         "the cluster publishes and activates it: follow its state with `mintmark authority list`";
-    let fields = [
-        ("prepared", authority_id.clone()),
-        ("next", next.to_owned()),
-    ];
-    context
-        .output
-        .print_item(&Prepared { authority_id }, &fields)
+    context.output.print_record(&record! {
+        "authority_id": made.authority_id => label("prepared");
+        _: next => label("next");
+    })
 }
 
 /// Prints the state of a tainted or revoked authority, with the next step in human-readable output.
@@ -289,14 +232,8 @@ fn show(
 ) -> Result<(), Failure> {
     let authority = authority
         .ok_or_else(|| invalid_response_error("the server's answer names no authority"))?;
-    let document = AuthorityDocument::from_wire(&authority);
-    let fields = [
-        ("authority", document.id.clone()),
-        ("kind", document.kind.to_owned()),
-        ("state", document.standing()),
-        ("next", next(&authority)),
-    ];
-    context.output.print_item(&document, &fields)
+    let record = describe(&authority).and_lines([("next", next(&authority))]);
+    context.output.print_record(&record)
 }
 
 fn after_taint(authority: &state::Authority) -> String {

@@ -3,14 +3,14 @@
 use clap::{Subcommand, ValueEnum};
 use mintmark_cli_common::bundle::{fetch_bundle, fetch_foreign_bundle, to_pem, unreadable_bundle};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::output::{OutputFormat, Record};
+use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_governance::openid::OpenIdKeySet;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
 use mintmark_identity::trust_domain::TrustDomain;
-use serde::Serialize;
 
 /// PEM label of a SubjectPublicKeyInfo (RFC 7468 section 13).
 const PUBLIC_KEY: &str = "PUBLIC KEY";
@@ -59,9 +59,9 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
         Some(other) => fetch_foreign_bundle(channel, &other).await?,
     };
     match (format, context.output.format()) {
-        (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => context
-            .output
-            .print_structured(&BundleDocument::new(&bundle)),
+        (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => {
+            context.output.print_record(&describe(&bundle))
+        }
         (BundleFormat::Pem, _) => context.output.print_raw(&to_pem(&bundle)),
         (BundleFormat::Spiffe, OutputFormat::Yaml) => {
             let document: serde_json::Value =
@@ -84,50 +84,27 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
     }
 }
 
-/// The machine-readable form of a bundle.
-#[derive(Debug, Serialize)]
-struct BundleDocument {
-    trust_domain: String,
-    sequence: Option<u64>,
-    refresh_hint_seconds: Option<u64>,
-    x509_authorities: Vec<X509AuthorityDocument>,
-    jwt_authorities: Vec<JwtAuthorityDocument>,
-    pem: String,
-}
-
-#[derive(Debug, Serialize)]
-struct X509AuthorityDocument {
-    pem: String,
-    tainted: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct JwtAuthorityDocument {
-    key_id: String,
-    public_key_pem: String,
-    expires_at: Option<i64>,
-    tainted: bool,
-}
-
-impl BundleDocument {
-    fn new(bundle: &Bundle) -> Self {
-        let x509 = bundle.x509.iter().map(|anchor| X509AuthorityDocument {
-            pem: pem::encode_certificates([&anchor.certificate]),
-            tainted: anchor.tainted,
-        });
-        let jwt = bundle.jwt.iter().map(|authority| JwtAuthorityDocument {
-            key_id: authority.kid().to_owned(),
-            public_key_pem: pem::encode(PUBLIC_KEY, authority.public_key_spki()),
-            expires_at: authority.expires_at.map(Timestamp::unix_secs),
-            tainted: authority.tainted,
-        });
-        Self {
-            trust_domain: bundle.trust_domain.to_string(),
-            sequence: bundle.sequence,
-            refresh_hint_seconds: bundle.refresh_hint.map(|hint| hint.as_secs()),
-            x509_authorities: x509.collect(),
-            jwt_authorities: jwt.collect(),
-            pem: to_pem(bundle),
+fn describe(bundle: &Bundle) -> Record {
+    let x509 = bundle.x509.iter().map(|anchor| {
+        record! {
+            "pem": pem::encode_certificates([&anchor.certificate]);
+            "tainted": anchor.tainted;
         }
+    });
+    let jwt = bundle.jwt.iter().map(|authority| {
+        record! {
+            "key_id": authority.kid();
+            "public_key_pem": pem::encode(PUBLIC_KEY, authority.public_key_spki());
+            "expires_at": authority.expires_at.map(Timestamp::unix_secs);
+            "tainted": authority.tainted;
+        }
+    });
+    record! {
+        "trust_domain": bundle.trust_domain;
+        "sequence": bundle.sequence;
+        "refresh_hint_seconds": bundle.refresh_hint.map(|hint| hint.as_secs());
+        "x509_authorities": Vec::from_iter(x509);
+        "jwt_authorities": Vec::from_iter(jwt);
+        "pem": to_pem(bundle);
     }
 }

@@ -2,15 +2,16 @@
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_client::shell::quote;
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
-use serde::Serialize;
 
 use super::grant::EndTime;
 
@@ -54,37 +55,13 @@ Example:
     },
 }
 
-#[derive(Serialize)]
-struct DelegationDocument {
-    program: String,
-    audience: String,
-    until: String,
-    entry_ids: Vec<String>,
-}
-
-impl From<wire::Delegation> for DelegationDocument {
-    fn from(wire: wire::Delegation) -> Self {
-        Self {
-            program: wire.program,
-            audience: wire.audience,
-            until: Timestamp::from_unix_millis(wire.until_ms).to_string(),
-            entry_ids: wire.entry_ids,
-        }
-    }
-}
-
-impl TableRow for DelegationDocument {
-    fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["PROGRAM", "AUDIENCE", "UNTIL", "ENTRIES"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.program.clone(),
-            self.audience.clone(),
-            self.until.clone(),
-            self.entry_ids.join(", "),
-        ]
+fn describe(delegation: &wire::Delegation) -> Record {
+    let entry_ids = &delegation.entry_ids;
+    record! {
+        "program": delegation.program => column("PROGRAM"), label("program");
+        "audience": delegation.audience => column("AUDIENCE"), label("audience");
+        "until": format_unix_millis(delegation.until_ms) => column("UNTIL"), label("until");
+        "entry_ids": entry_ids => column("ENTRIES"), label("entries"), text(entry_ids.join(", "));
     }
 }
 
@@ -112,15 +89,10 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             let asked = client.list_delegations(wire::ListDelegationsRequest {});
             let listed = send_request("list your delegations", asked).await;
             let listed = listed.map_err(name_sign_in)?;
-            let documents = listed.delegations.into_iter().map(Into::into);
-            let documents: Vec<DelegationDocument> = documents.collect();
-            context.output.print_list(&documents, "delegations")
+            let records = listed.delegations.iter().map(describe);
+            context.output.print_records(records, "delegations")
         }
         DelegationCommand::End { program, audience } => {
-            #[derive(Serialize)]
-            struct Ended {
-                ended: String,
-            }
             let ended = program.to_string();
             let asked = wire::EndDelegationRequest {
                 program: ended.clone(),
@@ -128,8 +100,9 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             };
             let ending = send_request("end the delegation", client.end_delegation(asked));
             ending.await.map_err(name_sign_in)?;
-            let fields = [("ended", ended.clone())];
-            context.output.print_item(&Ended { ended }, &fields)
+            context
+                .output
+                .print_record(&record! { "ended": ended => label("ended") })
         }
     }
 }
@@ -144,27 +117,12 @@ fn name_sign_in(failure: Failure) -> Failure {
 }
 
 fn print_created(made: wire::CreateDelegationResponse, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Created {
-        #[serde(flatten)]
-        delegation: DelegationDocument,
-        /// SPIFFE ID of the delegating user.
-        spiffe_id: String,
-    }
-    let delegation: DelegationDocument = made.delegation.unwrap_or_default().into();
+    let delegation = made.delegation.unwrap_or_default();
     let audience = quote(&delegation.audience);
     let fetch = format!("mintmark jwt fetch --audience {audience}");
     let fetch = format!("{fetch} --spiffe-id {}", made.spiffe_id);
-    let fields = [
-        ("program", delegation.program.clone()),
-        ("audience", delegation.audience.clone()),
-        ("until", delegation.until.clone()),
-        ("entries", delegation.entry_ids.join(", ")),
-        ("it gets a token by", fetch),
-    ];
-    let document = Created {
-        delegation,
-        spiffe_id: made.spiffe_id.clone(),
-    };
-    context.output.print_item(&document, &fields)
+    let usage = record! { "spiffe_id": made.spiffe_id => label("it gets a token by"), text(fetch) };
+    context
+        .output
+        .print_record(&describe(&delegation).and(usage))
 }

@@ -21,6 +21,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::join_token::is_join_token_alias;
 use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
@@ -32,7 +33,6 @@ use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::types;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use self::document::{EntryDocument, SelectorDocument};
@@ -231,11 +231,13 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
         EntryCommand::Show { id, freshness } => {
             let id = resolve_entry_id(&mut client, id).await?;
             let entry = get(&mut client, &id, "show the entry", freshness.consistency).await?;
-            context.output.print_item(&entry, &entry.fields())
+            context.output.print_record(&entry.describe())
         }
         EntryCommand::List(filter) => {
             let entries = list(&mut client, &filter).await?;
-            context.output.print_list(&entries, "entries")?;
+            context
+                .output
+                .print_records(entries.iter().map(EntryDocument::describe), "entries")?;
             if context.output.format() == OutputFormat::Table
                 && advice::has_indistinguishable_rows(&entries)
             {
@@ -261,11 +263,7 @@ async fn create(
     file: Option<&Path>,
     context: &Context,
 ) -> Result<(), Failure> {
-    let entries = documents
-        .iter()
-        .map(EntryDocument::to_wire)
-        .collect::<Result<Vec<_>, _>>()?;
-    let outcomes = requests::create(client, entries, None, context).await;
+    let outcomes = requests::create(client, &documents, None, context).await?;
     let printed = OneOrList::of(file);
     let made = report(outcomes, &documents, "create", printed, context);
     lifetimes::warn_about_shortened_ttls(&documents, context).await;
@@ -346,9 +344,11 @@ fn report(
     let mut failure = None;
     let entries = requests::collect_results(outcomes, asked, verb, &mut failure);
     let shown = match (entries.as_slice(), printed) {
-        ([entry], OneOrList::One) => context.output.print_item(entry, &entry.fields()),
+        ([entry], OneOrList::One) => context.output.print_record(&entry.describe()),
         ([], _) => Ok(()),
-        (entries, _) => context.output.print_list(entries, "entries"),
+        (entries, _) => context
+            .output
+            .print_records(entries.iter().map(EntryDocument::describe), "entries"),
     };
     advice::print_advice(&entries);
     CommandReport {
@@ -424,10 +424,6 @@ async fn delete(
     ids: Vec<String>,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Deleted {
-        deleted: Vec<String>,
-    }
     let mut whole = Vec::with_capacity(ids.len());
     for id in ids {
         whole.push(resolve_entry_id(client, id).await?);
@@ -439,10 +435,9 @@ async fn delete(
     };
     let (deleted, failure) = requests::delete(client, ids).await;
     if !deleted.is_empty() {
-        let text = deleted.join("\n");
         context
             .output
-            .print_item(&Deleted { deleted }, &[("deleted", text)])?;
+            .print_record(&record! { "deleted": deleted => label("deleted") })?;
         if !context.output.is_machine_readable() {
             print_note("Programs may use the certificates that they have until these expire.");
         }
@@ -464,10 +459,6 @@ async fn count(
     filter: &FilterArgs,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Count {
-        count: i32,
-    }
     let asked = wire::CountEntriesRequest {
         filter: Some(filter.to_count()?),
     };
@@ -475,13 +466,9 @@ async fn count(
     let response = consistency
         .send_request("count entries", asked, |asked| client.count_entries(asked))
         .await?;
-    let text = response.count.to_string();
-    context.output.print_item(
-        &Count {
-            count: response.count,
-        },
-        &[("entries", text)],
-    )
+    context
+        .output
+        .print_record(&record! { "count": response.count => label("entries") })
 }
 
 impl CreateArgs {
@@ -585,19 +572,10 @@ impl FilterArgs {
         if self.selectors.is_empty() {
             return Ok(None);
         }
-        let template = EntryDocument {
-            spiffe_id: "spiffe://any/any".to_owned(),
-            parent_id: "spiffe://any/any".to_owned(),
-            selectors: self
-                .selectors
-                .iter()
-                .cloned()
-                .map(SelectorDocument::Text)
-                .collect(),
-            ..EntryDocument::default()
-        };
+        let texts = self.selectors.iter().cloned();
+        let selectors = texts.map(|text| SelectorDocument::Text(text).to_wire());
         Ok(Some(types::SelectorMatch {
-            selectors: template.to_wire()?.selectors,
+            selectors: selectors.collect::<Result<_, _>>()?,
             r#match: types::selector_match::MatchBehavior::MatchSuperset.into(),
         }))
     }

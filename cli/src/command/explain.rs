@@ -7,6 +7,7 @@ use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::explain::{ExplainSubject, Explanation, explain};
 use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_governance::workload_secret::SecretName;
@@ -101,7 +102,6 @@ pub fn print(explanation: &Explanation, context: &Context) -> Result<(), Failure
     let fields = fields.into_iter();
     let fields =
         fields.map(|(name, text)| (name, context.output.abbreviate_ids(&text).into_owned()));
-    context
-        .output
-        .print_item(explanation, &Vec::from_iter(fields))
+    let record = record! { _: explanation => flatten }.and_lines(fields);
+    context.output.print_record(&record)
 }

@@ -11,21 +11,21 @@ pub mod partners;
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::federation::list_domains;
+use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
-use mintmark_identity::clock::Timestamp;
+use mintmark_client::time_format::format_optional_unix_millis;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
 use mintmark_proto::spire::trustdomain as spire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use self::accept::AcceptArgs;
-use self::document::FederatedDomainDocument;
+use self::document::describe;
 use self::invitation::format_invitation;
 
 /// Subcommands of `mintmark federation`.
@@ -105,8 +105,9 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
         }
         FederationCommand::List(freshness) => {
             let domains = list_domains(channel, freshness.consistency).await?;
-            let documents: Vec<_> = domains.iter().map(FederatedDomainDocument::new).collect();
-            context.output.print_list(&documents, "federations")
+            context
+                .output
+                .print_records(domains.iter().map(describe), "federations")
         }
         FederationCommand::Show {
             trust_domain,
@@ -125,39 +126,27 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
     }
 }
 
-/// The machine-readable form of an invitation.
-#[derive(Debug, Serialize)]
-struct InvitationDocument {
-    trust_domain: String,
-    command: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    valid_until: Option<String>,
-}
-
 async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     let mut client = FederationClient::new(channel);
     let asked = client.get_invitation(wire::GetInvitationRequest {});
     let invitation = send_request("make an invitation", asked).await?;
-    let valid_until = Some(invitation.valid_until_ms).filter(|end| *end > 0);
-    let document = InvitationDocument {
-        command: format_invitation(&invitation),
-        trust_domain: invitation.trust_domain,
-        valid_until: valid_until.map(|end| Timestamp::from_unix_millis(end).to_string()),
-    };
+    let valid_until = format_optional_unix_millis(invitation.valid_until_ms.max(0));
+    let command = format_invitation(&invitation);
     if context.output.is_machine_readable() {
-        return context
-            .output
-            .print_item(&document, &[("command", document.command.clone())]);
+        return context.output.print_record(&record! {
+            "trust_domain": invitation.trust_domain;
+            "command": command;
+            "valid_until": valid_until => optional;
+        });
     }
-    context.output.print_lines(&document.command)?;
-    let until = document.valid_until.as_ref();
-    let until = until.map_or_else(String::new, |end| {
+    context.output.print_lines(&command)?;
+    let until = valid_until.map_or_else(String::new, |end| {
         format!(" It is valid until {end}, or until you replace the authorities.")
     });
     print_note(&format!(
         "Send this invitation to the other trust domain, which passes it to `mintmark federation accept {} --invitation \
          FILE`.{until}",
-        document.trust_domain
+        invitation.trust_domain
     ));
     Ok(())
 }
@@ -174,8 +163,7 @@ async fn show(
         let what = format!("there is no federation with {trust_domain}");
         return Err(Failure::new("MM-3660", Exit::NotFound, what));
     };
-    let document = FederatedDomainDocument::new(domain);
-    context.output.print_item(&document, &document.fields())
+    context.output.print_record(&describe(domain))
 }
 
 async fn remove(
@@ -183,24 +171,14 @@ async fn remove(
     trust_domain: TrustDomain,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Removed {
-        removed: String,
-        entries: u64,
-    }
     let mut client = FederationClient::new(channel);
-    let removed = trust_domain.to_string();
     let asked = wire::RemoveDomainRequest {
-        trust_domain: removed.clone(),
+        trust_domain: trust_domain.to_string(),
     };
     let operation = format!("end the federation with {trust_domain}");
     let answer = send_request(&operation, client.remove_domain(asked)).await?;
-    let entries = answer.entries;
-    let fields = [
-        ("removed", removed.clone()),
-        ("entries that still name it", entries.to_string()),
-    ];
-    context
-        .output
-        .print_item(&Removed { removed, entries }, &fields)
+    context.output.print_record(&record! {
+        "removed": trust_domain => label("removed");
+        "entries": answer.entries => label("entries that still name it");
+    })
 }

@@ -3,10 +3,12 @@
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::grants::parse_grant;
 use mintmark_client::time_format::format_optional_unix_millis;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_governance::role::OperatorRole;
@@ -15,7 +17,6 @@ use mintmark_identity::selector::Selector;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, ChangeRuleRequest, GetRuleRequest};
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_state::describe_rule;
-use serde::Serialize;
 
 use super::grant;
 use super::grant::EndTime;
@@ -86,31 +87,6 @@ pub struct ApprovalsArgs {
     off: bool,
 }
 
-#[derive(Serialize)]
-struct ApprovalsDocument {
-    approvals: u32,
-    delay_seconds: u64,
-    emergencies: bool,
-    authenticators: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    page: String,
-    open_requests: u32,
-    unconfirmed_emergencies: u32,
-    possible_approvers: u32,
-}
-
-#[derive(Serialize)]
-struct StatusDocument {
-    enabled: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    enabled_at: Option<String>,
-    grants: u64,
-    lapsed_grants: u64,
-    operators: u64,
-    suspended_operators: u64,
-    admin_entries: Vec<String>,
-}
-
 pub async fn run(command: GovernanceCommand, context: &Context) -> Result<(), Failure> {
     match command {
         GovernanceCommand::Enable(args) => enable(args, context).await,
@@ -139,11 +115,10 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
         first: Some((&first).into()),
     };
     let enabled = send_request("enable governance", client.enable(asked)).await?;
-    let document = grant::to_document(enabled.first.as_ref(), context)?;
-    let mut fields = document.fields();
-    let next = "give others their roles with `mintmark grant create`";
-    fields.push(("next", next.to_owned()));
-    context.output.print_item(&document, &fields)
+    let granted = grant::describe(&parse_grant(enabled.first.as_ref())?, context.now());
+    let next =
+        record! { _: "give others their roles with `mintmark grant create`" => label("next") };
+    context.output.print_record(&granted.and(next))
 }
 
 async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failure> {
@@ -172,37 +147,25 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     let asked = client.get_rule(GetRuleRequest {});
     let stands = send_request("read the rule", asked).await?;
     let rule = stands.rule.unwrap_or_default();
-    let document = ApprovalsDocument {
-        approvals: rule.approvals,
-        delay_seconds: rule.delay_seconds,
-        emergencies: !rule.forbids_emergencies,
-        authenticators: rule.demands_authenticators,
-        page: stands.page,
-        open_requests: stands.open_requests,
-        unconfirmed_emergencies: stands.unconfirmed,
-        possible_approvers: stands.possible_approvers,
-    };
     let needs = match stands.rule {
         None => "nothing: one admin is enough. Change that with --require or --delay".to_owned(),
         Some(rule) => describe_rule(&rule),
     };
-    let mut fields = vec![
-        ("critical actions need", needs),
-        ("open requests", document.open_requests.to_string()),
-        (
-            "to be confirmed",
-            document.unconfirmed_emergencies.to_string(),
-        ),
-        (
-            "can approve now",
-            format!("{} people", document.possible_approvers),
-        ),
-    ];
-    if !document.page.is_empty() {
-        fields.push(("page for authenticators", document.page.clone()));
-    }
-    fields.extend(missing_approvers(&rule, document.possible_approvers));
-    context.output.print_item(&document, &fields)
+    let approvers = stands.possible_approvers;
+    let record = record! {
+        _: needs => label("critical actions need");
+        "approvals": rule.approvals;
+        "delay_seconds": rule.delay_seconds;
+        "emergencies": !rule.forbids_emergencies;
+        "authenticators": rule.demands_authenticators;
+        "page": stands.page => omit_empty;
+        "open_requests": stands.open_requests => label("open requests");
+        "unconfirmed_emergencies": stands.unconfirmed => label("to be confirmed");
+        "possible_approvers": approvers => label("can approve now"), text(format!("{approvers} people"));
+        _: stands.page => optional_label("page for authenticators");
+    };
+    let advice = missing_approvers(&rule, approvers);
+    context.output.print_record(&record.and_lines(advice))
 }
 
 /// Returns advice if there are too few possible approvers. The requester does not count as one.
@@ -243,32 +206,22 @@ async fn status(consistency: ConsistencyArgs, context: &Context) -> Result<(), F
         .consistency
         .send_request("read the status", asked, |asked| client.get_status(asked))
         .await?;
-    let since = status.governed_since_ms;
-    let document = StatusDocument {
-        enabled: since != 0,
-        enabled_at: format_optional_unix_millis(since),
-        grants: status.grants,
-        lapsed_grants: status.lapsed_grants,
-        operators: status.operators,
-        suspended_operators: status.suspended_operators,
-        admin_entries: status.admin_entries,
-    };
-    let governance = match &document.enabled_at {
+    let enabled_at = format_optional_unix_millis(status.governed_since_ms);
+    let governance = match &enabled_at {
         Some(time) => format!("enabled at {time}"),
         None => "not enabled: begin with `mintmark governance enable`".to_owned(),
     };
-    let (grants, lapsed) = (document.grants, document.lapsed_grants);
-    let (operators, suspended) = (document.operators, document.suspended_operators);
-    let fields = [
-        ("governance", governance),
-        ("grants", format!("{grants} active, {lapsed} lapsed")),
-        (
-            "operators",
-            format!("{operators} signed in, {suspended} suspended"),
-        ),
-        ("admin by entry", document.admin_entries.join("\n")),
-    ];
-    context.output.print_item(&document, &fields)
+    context.output.print_record(&record! {
+        "enabled": enabled_at.is_some() => label("governance"), text(governance);
+        "enabled_at": enabled_at => optional;
+        "grants": status.grants;
+        "lapsed_grants": status.lapsed_grants;
+        _: format!("{} active, {} lapsed", status.grants, status.lapsed_grants) => label("grants");
+        "operators": status.operators;
+        "suspended_operators": status.suspended_operators;
+        _: format!("{} signed in, {} suspended", status.operators, status.suspended_operators) => label("operators");
+        "admin_entries": status.admin_entries => label("admin by entry");
+    })
 }
 
 #[cfg(test)]

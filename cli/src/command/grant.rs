@@ -5,7 +5,8 @@ mod end_time;
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
@@ -15,8 +16,6 @@ use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::governance::v1::governance_client::GovernanceClient;
-use mintmark_proto::mintmark::state::v1 as state;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use self::create_args::CreateArgs;
@@ -69,89 +68,24 @@ A file has one table for each grant:
     },
 }
 
-/// The output form of a grant.
-#[derive(Debug, Serialize)]
-pub struct GrantDocument {
-    id: String,
-    role: &'static str,
-    scope: String,
-    who: Vec<String>,
-    state: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    review_by: Option<String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    basis: String,
-    created_at: String,
-}
-
-impl GrantDocument {
-    fn new(grant: &Grant, now: Timestamp) -> Self {
-        let state = if grant.is_live(now) {
-            "active"
-        } else if grant.until.is_some_and(|end| end <= now) {
-            "ended"
-        } else {
-            "lapsed"
-        };
-        Self {
-            id: grant.id.to_string(),
-            role: grant.role.name(),
-            scope: grant.scope.to_string(),
-            who: grant.who.iter().map(ToString::to_string).collect(),
-            state,
-            until: grant.until.map(|end| end.to_string()),
-            review_by: grant.review_by.map(|end| end.to_string()),
-            basis: grant.basis.clone(),
-            created_at: grant.created_at.to_string(),
-        }
-    }
-
-    /// Returns the labelled fields for human-readable output.
-    pub fn fields(&self) -> Vec<(&'static str, String)> {
-        let or_dash = |end: &Option<String>| end.clone().unwrap_or_else(|| "-".to_owned());
-        vec![
-            ("grant", self.id.clone()),
-            ("role", self.role.to_owned()),
-            ("scope", self.scope.clone()),
-            ("who", self.who.join("\n")),
-            ("state", self.state.to_owned()),
-            ("until", or_dash(&self.until)),
-            ("review by", or_dash(&self.review_by)),
-            ("basis", self.basis.clone()),
-            ("created", self.created_at.clone()),
-        ]
-    }
-}
-
-impl TableRow for GrantDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "ROLE", "SCOPE", "WHO", "STATE", "UNTIL"];
-        if wide {
-            titles.extend(["REVIEW BY", "BASIS", "CREATED"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let or_dash = |end: &Option<String>| end.clone().unwrap_or_else(|| "-".to_owned());
-        let mut cells = vec![
-            self.id.clone(),
-            self.role.to_owned(),
-            self.scope.clone(),
-            self.who.join(","),
-            self.state.to_owned(),
-            or_dash(&self.until),
-        ];
-        if wide {
-            cells.extend([
-                or_dash(&self.review_by),
-                self.basis.clone(),
-                self.created_at.clone(),
-            ]);
-        }
-        cells
+pub(super) fn describe(grant: &Grant, now: Timestamp) -> Record {
+    let state = if grant.is_live(now) {
+        "active"
+    } else if grant.until.is_some_and(|end| end <= now) {
+        "ended"
+    } else {
+        "lapsed"
+    };
+    record! {
+        "id": grant.id.to_string() => column("ID"), label("grant");
+        "role": grant.role.name() => column("ROLE"), label("role");
+        "scope": grant.scope => column("SCOPE"), label("scope");
+        "who": grant.who => column("WHO"), label("who");
+        "state": state => column("STATE"), label("state");
+        "until": grant.until => optional, column("UNTIL"), label("until");
+        "review_by": grant.review_by => optional, wide("REVIEW BY"), label("review by");
+        "basis": grant.basis => omit_empty, wide("BASIS"), label("basis");
+        "created_at": grant.created_at => wide("CREATED"), label("created");
     }
 }
 
@@ -169,12 +103,8 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
         GrantCommand::List(freshness) => {
             let mut client = connect_governance(context).await?;
             let grants = list_grants(&mut client, freshness.consistency).await?;
-            let now = context.now();
-            let documents: Vec<_> = grants
-                .iter()
-                .map(|grant| GrantDocument::new(grant, now))
-                .collect();
-            context.output.print_list(&documents, "grants")
+            let records = grants.iter().map(|grant| describe(grant, context.now()));
+            context.output.print_records(records, "grants")
         }
         GrantCommand::Show { id, freshness } => {
             let mut client = connect_governance(context).await?;
@@ -183,8 +113,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
                 let what = format!("there is no grant {id}");
                 return Err(Failure::new("MM-3602", Exit::NotFound, what));
             };
-            let document = GrantDocument::new(grant, context.now());
-            context.output.print_item(&document, &document.fields())
+            context.output.print_record(&describe(grant, context.now()))
         }
         GrantCommand::Delete { ids } => delete(&ids, context).await,
     }
@@ -194,7 +123,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let wanted = args.into_grants(context)?;
     let mut client = connect_governance(context).await?;
     let existing = list_grants(&mut client, Consistency::Linearizable).await?;
-    let mut documents = Vec::new();
+    let mut grants = Vec::new();
     for mut grant in wanted {
         let is_same = |one: &&Grant| {
             (&one.who, one.role, &one.scope) == (&grant.who, grant.role, &grant.scope)
@@ -207,32 +136,23 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
         };
         let call = async |asked| client.put_grant(asked).await;
         let made = send_with_approval(context, "make the grant", asked, call).await?;
-        documents.push(to_document(made.grant.as_ref(), context)?);
+        grants.push(parse_grant(made.grant.as_ref())?);
     }
-    print_grants(&documents, context)
+    print_grants(&grants, context)
 }
 
 /// Prints a single grant in full, or several as a list.
-pub(super) fn print_grants(grants: &[GrantDocument], context: &Context) -> Result<(), Failure> {
+pub(super) fn print_grants(grants: &[Grant], context: &Context) -> Result<(), Failure> {
+    let describe = |grant| describe(grant, context.now());
     match grants {
-        [only] => context.output.print_item(only, &only.fields()),
-        all => context.output.print_list(all, "grants"),
+        [only] => context.output.print_record(&describe(only)),
+        all => context
+            .output
+            .print_records(all.iter().map(describe), "grants"),
     }
-}
-
-/// Converts the grant in a response to its output form.
-pub(super) fn to_document(
-    grant: Option<&state::Grant>,
-    context: &Context,
-) -> Result<GrantDocument, Failure> {
-    Ok(GrantDocument::new(&parse_grant(grant)?, context.now()))
 }
 
 async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Deleted {
-        deleted: Vec<String>,
-    }
     let mut client = connect_governance(context).await?;
     let mut deleted = Vec::new();
     for id in ids {
@@ -240,6 +160,7 @@ async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
         send_request("end the grant", client.end_grant(asked)).await?;
         deleted.push(id.to_string());
     }
-    let fields = [("deleted", deleted.join("\n"))];
-    context.output.print_item(&Deleted { deleted }, &fields)
+    context
+        .output
+        .print_record(&record! { "deleted": deleted => label("deleted") })
 }

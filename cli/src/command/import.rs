@@ -291,9 +291,7 @@ impl Importer<'_> {
             return Ok(());
         }
         if !new.is_empty() {
-            let wire = new.iter().map(EntryDocument::to_wire);
-            let wire = wire.collect::<Result<_, _>>()?;
-            let outcomes = requests::create(&mut client, wire, None, &self.limited).await;
+            let outcomes = requests::create(&mut client, &new, None, &self.limited).await?;
             report.entries = requests::collect_results(outcomes, &new, "create", failure);
             advice::print_advice(&report.entries);
         }

@@ -3,6 +3,8 @@
 //! The cluster only keeps the records; operators must notify regulators and affected people themselves. The rules are
 //! in `state::incidents`, and the evidence format is in `super::audit`.
 
+mod document;
+
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -24,10 +26,8 @@ use mintmark_verifier::evidence::INCIDENT_REPORT_KIND;
 use prost::Message as _;
 use tonic::transport::Channel;
 
+use self::document::describe;
 use super::audit::{IncidentExport, export_incident};
-use document::IncidentDocument;
-
-mod document;
 
 /// How long before detection the evidence starts by default.
 const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);
@@ -225,19 +225,15 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
         IncidentCommand::List => {
             let asked = client.list_incidents(wire::ListIncidentsRequest { number: 0 });
             let listed = send_request("list incidents", asked).await?.incidents;
-            let documents: Vec<_> = listed
-                .iter()
-                .map(|one| IncidentDocument::new(one, now))
-                .collect();
-            return context.output.print_list(&documents, "incidents");
+            let records = listed.iter().map(|one| describe(one, now));
+            return context.output.print_records(records, "incidents");
         }
         IncidentCommand::Export(args) => {
             let incident = find(&mut client, args.number).await?;
             return export(args, &incident, &channel, context).await;
         }
     };
-    let document = IncidentDocument::new(&changed, now);
-    context.output.print_item(&document, &document.fields())
+    context.output.print_record(&describe(&changed, now))
 }
 
 impl OpenArgs {
@@ -308,7 +304,7 @@ async fn export(
         .map_or(aware_at.saturating_sub(EVIDENCE_LOOKBACK), |since| {
             since.resolve(now)
         });
-    let document = IncidentDocument::new(incident, now);
+    let document = describe(incident, now);
     let text = serde_json::to_string_pretty(&document).map_err(|error| {
         Failure::new("MM-3002", Exit::Failure, "cannot write the incident").with_cause(&error)
     })?;

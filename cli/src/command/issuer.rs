@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
@@ -12,7 +13,6 @@ use mintmark_client::notice::print_note;
 use mintmark_governance::token_issuer::TokenIssuer;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
-use serde::Serialize;
 
 /// The default GitHub issuer. An enterprise can have its own.
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
@@ -132,68 +132,25 @@ impl AddArgs {
     }
 }
 
-#[derive(Serialize)]
-struct IssuerDocument {
-    name: String,
-    platform: &'static str,
-    url: String,
-    audience: String,
-    /// The source of the issuer's keys.
-    keys: &'static str,
-    parent_id: String,
-    /// Entries must have one of these selectors.
-    owner_selectors: String,
-}
-
-impl IssuerDocument {
-    fn new(issuer: &wire::TokenIssuer, parent_id: String) -> Self {
-        let platform = match issuer.platform() {
-            wire::TokenPlatform::Github => "github",
-            wire::TokenPlatform::Gitlab => "gitlab",
-            wire::TokenPlatform::Kubernetes => "kubernetes",
-            wire::TokenPlatform::Other => "other",
-            wire::TokenPlatform::Unspecified => "unknown",
-        };
-        let known = TokenIssuer::try_from(issuer);
-        Self {
-            name: issuer.name.clone(),
-            platform,
-            url: issuer.url.clone(),
-            audience: issuer.audience.clone(),
-            keys: if issuer.keys.is_empty() {
-                "published"
-            } else {
-                "given"
-            },
-            parent_id,
-            owner_selectors: known.map_or_else(
-                |_| String::new(),
-                |one| one.platform.describe_owner_selectors(),
-            ),
-        }
-    }
-}
-
-impl TableRow for IssuerDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["NAME", "PLATFORM", "URL", "AUDIENCE"];
-        if wide {
-            titles.extend(["KEYS", "PARENT ID"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.name.clone(),
-            self.platform.to_owned(),
-            self.url.clone(),
-            self.audience.clone(),
-        ];
-        if wide {
-            cells.extend([self.keys.to_owned(), self.parent_id.clone()]);
-        }
-        cells
+fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
+    let platform = match issuer.platform() {
+        wire::TokenPlatform::Github => "github",
+        wire::TokenPlatform::Gitlab => "gitlab",
+        wire::TokenPlatform::Kubernetes => "kubernetes",
+        wire::TokenPlatform::Other => "other",
+        wire::TokenPlatform::Unspecified => "unknown",
+    };
+    let known = TokenIssuer::try_from(issuer).map(|one| one.platform.describe_owner_selectors());
+    let selectors = known.unwrap_or_default();
+    record! {
+        "name": issuer.name => column("NAME"), label("issuer");
+        "platform": platform => column("PLATFORM");
+        "url": issuer.url => column("URL"), label("url");
+        "audience": issuer.audience => column("AUDIENCE"), label("audience");
+        "keys": if issuer.keys.is_empty() { "published" } else { "given" } => wide("KEYS");
+        "parent_id": parent_id => wide("PARENT ID");
+        "owner_selectors": selectors;
+        _: format!("create an entry with --parent-id {parent_id}\nand one of the selectors {selectors}") => label("next");
     }
 }
 
@@ -208,48 +165,29 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
             let call = async |asked| client.put_issuer(asked).await;
             let put = send_with_approval(context, "add the issuer", asked, call).await?;
             let issuer = put.issuer.unwrap_or_default();
-            let document = IssuerDocument::new(&issuer, put.parent_id);
-            if !document.url.contains("://") {
+            if !issuer.url.contains("://") {
                 print_note(
                     "Most issuers begin with https://. Compare the URL with the claim `iss` of a token.",
                 );
             }
-            let next = format!(
-                "create an entry with --parent-id {}\nand one of the selectors {}",
-                document.parent_id, document.owner_selectors
-            );
-            let fields = [
-                ("issuer", document.name.clone()),
-                ("url", document.url.clone()),
-                ("audience", document.audience.clone()),
-                ("next", next),
-            ];
-            context.output.print_item(&document, &fields)
+            context
+                .output
+                .print_record(&describe(&issuer, &put.parent_id))
         }
         IssuerCommand::List => {
             let asked = client.list_issuers(wire::ListIssuersRequest {});
             let listed = send_request("list the issuers", asked).await?;
-            let document = |issuer: &wire::TokenIssuer| {
-                let parent = format!(
-                    "spiffe://{}/spire/issuer/{}",
-                    listed.trust_domain, issuer.name
-                );
-                IssuerDocument::new(issuer, parent)
-            };
-            let documents: Vec<_> = listed.issuers.iter().map(document).collect();
-            context.output.print_list(&documents, "issuers")
+            let parent = format!("spiffe://{}/spire/issuer", listed.trust_domain);
+            let issuers = listed.issuers.iter();
+            let records = issuers.map(|one| describe(one, &format!("{parent}/{}", one.name)));
+            context.output.print_records(records, "issuers")
         }
         IssuerCommand::Remove { name } => {
-            #[derive(Serialize)]
-            struct Removed<'a> {
-                removed: &'a str,
-            }
             let asked = wire::RemoveIssuerRequest { name: name.clone() };
             send_request("remove the issuer", client.remove_issuer(asked)).await?;
-            let fields = [("removed", name.clone())];
             context
                 .output
-                .print_item(&Removed { removed: &name }, &fields)
+                .print_record(&record! { "removed": name => label("removed") })
         }
     }
 }

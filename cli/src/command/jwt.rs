@@ -8,6 +8,7 @@ use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
@@ -17,7 +18,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_workload_api::client::jwt::JwtToken;
-use serde::Serialize;
+use mintmark_workload_api::error::ClientError;
 
 use self::token_file::TokenRequest;
 
@@ -73,16 +74,6 @@ Example:
     },
 }
 
-#[derive(Serialize)]
-struct TokenDocument {
-    spiffe_id: String,
-    token: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    hint: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_at: Option<i64>,
-}
-
 pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> {
     match command {
         JwtCommand::Fetch {
@@ -115,24 +106,12 @@ async fn write_once(
     path: &Path,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Written {
-        spiffe_id: String,
-        file: String,
-        expires_at: i64,
-    }
     let (token, until) = wanted.write(path, context).await?;
-    let document = Written {
-        spiffe_id: token.spiffe_id.to_string(),
-        file: path.display().to_string(),
-        expires_at: until.unix_secs(),
-    };
-    let fields = [
-        ("spiffe id", document.spiffe_id.clone()),
-        ("file", document.file.clone()),
-        ("expires", until.to_string()),
-    ];
-    context.output.print_item(&document, &fields)
+    context.output.print_record(&record! {
+        "spiffe_id": token.spiffe_id => label("spiffe id");
+        "file": path.display().to_string() => label("file");
+        "expires_at": until.unix_secs() => label("expires"), text(until.to_string());
+    })
 }
 
 async fn fetch(
@@ -161,26 +140,13 @@ fn print(tokens: &[JwtToken], context: &Context) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    let documents: Vec<TokenDocument> = tokens
-        .iter()
-        .map(|token| TokenDocument {
-            spiffe_id: token.spiffe_id.to_string(),
-            token: token.token.clone(),
-            hint: token.hint.clone(),
-            expires_at: None,
-        })
-        .collect();
-    context.output.print_structured(&documents)
+    let records = tokens.iter().map(|token| {
+        record! { "spiffe_id": token.spiffe_id; "token": token.token; "hint": token.hint => omit_empty }
+    });
+    context.output.print_records(records, "tokens")
 }
 
 async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Valid<'a> {
-        valid: bool,
-        spiffe_id: String,
-        claims: &'a serde_json::Map<String, serde_json::Value>,
-    }
-    use mintmark_workload_api::error::ClientError;
     let mut client = super::x509::workload_client(context).await?;
     let valid = match client.validate_jwt(audience, token).await {
         Ok(valid) => valid,
@@ -191,26 +157,16 @@ async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), 
         }
         Err(e) => return Err(workload_api_failure("validate the token", &e)),
     };
-    let mut fields = vec![
-        ("valid", "yes".to_owned()),
-        ("spiffe id", valid.spiffe_id.to_string()),
-    ];
-    let claims: Vec<(String, String)> = valid
+    let record = record! {
+        "valid": true => label("valid"), text("yes");
+        "spiffe_id": valid.spiffe_id => label("spiffe id");
+        "claims": valid.claims;
+    };
+    let claims = valid
         .claims
         .iter()
-        .map(|(name, value)| (name.clone(), claim(name, value)))
-        .collect();
-    fields.extend(
-        claims
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.clone())),
-    );
-    let document = Valid {
-        valid: true,
-        spiffe_id: valid.spiffe_id.to_string(),
-        claims: &valid.claims,
-    };
-    context.output.print_item(&document, &fields)
+        .map(|(name, value)| (name.clone(), claim(name, value)));
+    context.output.print_record(&record.and_lines(claims))
 }
 
 /// Formats a claim for display.
@@ -246,21 +202,12 @@ async fn mint(
             "the server's answer holds no token",
         )
     })?;
-    let document = TokenDocument {
-        spiffe_id: id.to_owned(),
-        token: svid.token,
-        hint: String::new(),
-        expires_at: Some(svid.expires_at),
-    };
-    let fields = [
-        ("spiffe id", document.spiffe_id.clone()),
-        (
-            "expires",
-            Timestamp::from_unix_secs(svid.expires_at).to_string(),
-        ),
-        ("token", document.token.clone()),
-    ];
-    context.output.print_item(&document, &fields)
+    context.output.print_record(&record! {
+        "spiffe_id": id => label("spiffe id");
+        _: Timestamp::from_unix_secs(svid.expires_at) => label("expires");
+        "token": svid.token => label("token");
+        "expires_at": svid.expires_at;
+    })
 }
 
 #[cfg(test)]

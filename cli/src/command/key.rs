@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-use serde::Serialize;
 
 /// Subcommands of `mintmark key`.
 #[derive(Debug, Subcommand)]
@@ -77,40 +77,13 @@ fn overlap(text: &str) -> Result<u64, String> {
     }
 }
 
-#[derive(Serialize)]
-struct MadeDocument {
-    id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    file: Option<String>,
-    until: String,
-    /// The selector with which a grant refers to this key.
-    selector: String,
-}
-
-#[derive(Serialize)]
-struct KeyDocument {
-    id: String,
-    label: String,
-    until: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    last_used: Option<String>,
-}
-
-impl TableRow for KeyDocument {
-    fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["ID", "LABEL", "UNTIL", "LAST USED"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        let last = self.last_used.clone();
-        vec![
-            self.id.clone(),
-            self.label.clone(),
-            self.until.join(", "),
-            last.unwrap_or_else(|| "never".to_owned()),
-        ]
+fn describe(key: wire::Key) -> Record {
+    let until = Vec::from_iter(key.until_ms.into_iter().map(format_unix_millis));
+    record! {
+        "id": key.id => column("ID");
+        "label": key.label => column("LABEL");
+        "until": until => column("UNTIL"), text(until.join(", "));
+        "last_used": format_optional_unix_millis(key.last_used_at_ms) => optional, column("LAST USED"), or("never");
     }
 }
 
@@ -131,8 +104,9 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
         KeyCommand::List => {
             let asked = client.list_keys(wire::ListKeysRequest {});
             let keys = send_request("list the keys", asked).await?.keys;
-            let keys: Vec<_> = keys.into_iter().map(KeyDocument::from).collect();
-            context.output.print_list(&keys, "keys")
+            context
+                .output
+                .print_records(keys.into_iter().map(describe), "keys")
         }
         KeyCommand::Rotate {
             id,
@@ -149,25 +123,11 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             hand_out(made, secret_args.write, context)
         }
         KeyCommand::Revoke { id } => {
-            #[derive(Serialize)]
-            struct Revoked {
-                revoked: String,
-            }
             let asked = client.revoke_key(wire::RevokeKeyRequest { id: id.clone() });
             send_request("revoke the key", asked).await?;
-            let fields = [("revoked", id.clone())];
-            context.output.print_item(&Revoked { revoked: id }, &fields)
-        }
-    }
-}
-
-impl From<wire::Key> for KeyDocument {
-    fn from(key: wire::Key) -> Self {
-        Self {
-            id: key.id,
-            label: key.label,
-            until: key.until_ms.into_iter().map(format_unix_millis).collect(),
-            last_used: format_optional_unix_millis(key.last_used_at_ms),
+            context
+                .output
+                .print_record(&record! { "revoked": id => label("revoked") })
         }
     }
 }
@@ -181,17 +141,11 @@ fn hand_out(
     if let Some(path) = &write {
         context.write(path, &format!("{}\n", made.key), 0o600)?;
     }
-    let document = MadeDocument {
-        selector: format!("key:id:{}", made.id),
-        key: write.is_none().then_some(made.key),
-        file,
-        until: format_unix_millis(made.until_ms),
-        id: made.id,
-    };
-    let mut fields = vec![("id", document.id.clone())];
-    fields.extend(document.key.clone().map(|key| ("key", key)));
-    fields.extend(document.file.clone().map(|file| ("key in", file)));
-    fields.push(("until", document.until.clone()));
-    fields.push(("in grants", document.selector.clone()));
-    context.output.print_item(&document, &fields)
+    context.output.print_record(&record! {
+        "id": made.id => label("id");
+        "key": write.is_none().then_some(made.key) => optional, optional_label("key");
+        "file": file => optional, optional_label("key in");
+        "until": format_unix_millis(made.until_ms) => label("until");
+        "selector": format!("key:id:{}", made.id) => label("in grants");
+    })
 }

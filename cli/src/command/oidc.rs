@@ -8,7 +8,7 @@ mod relying_parties;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::oidc::GOOGLE_SUBJECT_BYTES_MAX;
-use mintmark_cli_common::output::OutputFormat;
+use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -17,7 +17,6 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
-use serde::Serialize;
 
 use self::relying_parties::{OidcTrustParams, RelyingParty};
 
@@ -46,15 +45,6 @@ pub struct SetupArgs {
     /// Token audience (default: the service's standard audience).
     #[arg(long)]
     audience: Option<String>,
-}
-
-#[derive(Serialize)]
-struct SetupDocument {
-    service: &'static str,
-    issuer: String,
-    subject: String,
-    audience: String,
-    text: String,
 }
 
 pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure> {
@@ -88,18 +78,16 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         print_note(&format!("warning: {warning}"));
     }
     let text = args.service.instructions(&facts);
-    match context.output.format() {
-        OutputFormat::Json | OutputFormat::Yaml => {
-            context.output.print_structured(&SetupDocument {
-                service: args.service.name(),
-                subject: args.spiffe_id.to_string(),
-                issuer,
-                audience,
-                text,
-            })
-        }
-        _ => context.output.print_raw(text.trim_end()),
+    if !context.output.is_machine_readable() {
+        return context.output.print_raw(text.trim_end());
     }
+    context.output.print_record(&record! {
+        "service": args.service.name();
+        "issuer": issuer;
+        "subject": args.spiffe_id;
+        "audience": audience;
+        "text": text;
+    })
 }
 
 /// Lists reasons why the service would reject these tokens.

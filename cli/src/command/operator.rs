@@ -4,7 +4,8 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::ConsistencyArgs;
@@ -16,7 +17,6 @@ use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::signin::v1::{EraseNameRequest, ListNamesRequest};
 use mintmark_proto::mintmark::state::v1 as state;
-use serde::Serialize;
 
 use super::grant;
 
@@ -73,71 +73,32 @@ impl FromStr for OperatorArg {
     }
 }
 
-/// The output form of an operator.
-#[derive(Debug, Serialize)]
-struct OperatorDocument {
-    id: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    name: String,
-    state: &'static str,
-    signed_in_at: String,
-    session_until: String,
-    selectors: Vec<String>,
+fn parse_operator(wire: Option<&state::Operator>) -> Result<Operator, Failure> {
+    let operator = wire.and_then(|wire| Operator::try_from(wire).ok());
+    operator.ok_or_else(|| invalid_response_error("the server returned an invalid operator"))
 }
 
-impl OperatorDocument {
-    fn read(wire: Option<&state::Operator>, now: Timestamp) -> Result<Self, Failure> {
-        let operator = wire.and_then(|wire| Operator::try_from(wire).ok());
-        let operator = operator.ok_or_else(|| {
-            invalid_response_error("the server's answer has an operator that cannot be read")
-        })?;
-        let state = if operator.suspended {
-            "suspended"
-        } else if operator.is_active(now) {
-            "active"
-        } else {
-            "expired"
-        };
-        Ok(Self {
-            id: operator.id.to_string(),
-            name: String::new(),
-            state,
-            signed_in_at: operator.signed_in_at.to_string(),
-            session_until: operator.session_until.to_string(),
-            selectors: operator.selectors.iter().map(ToString::to_string).collect(),
-        })
-    }
-
-    fn print(&self, context: &Context) -> Result<(), Failure> {
-        let fields = [
-            ("operator", self.id.clone()),
-            ("state", self.state.to_owned()),
-            ("signed in", self.signed_in_at.clone()),
-            ("session until", self.session_until.clone()),
-            ("selectors", self.selectors.join("\n")),
-        ];
-        context.output.print_item(self, &fields)
+fn describe(operator: &Operator, name: &str, now: Timestamp) -> Record {
+    let state = if operator.suspended {
+        "suspended"
+    } else if operator.is_active(now) {
+        "active"
+    } else {
+        "expired"
+    };
+    record! {
+        "id": operator.id.to_string() => column("ID"), label("operator");
+        "name": name => omit_empty, column("NAME");
+        "state": state => column("STATE"), label("state");
+        "signed_in_at": operator.signed_in_at => column("SIGNED IN"), label("signed in");
+        "session_until": operator.session_until => column("SESSION UNTIL"), label("session until");
+        "selectors": operator.selectors => wide("SELECTORS"), label("selectors");
     }
 }
 
-impl TableRow for OperatorDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "NAME", "STATE", "SIGNED IN", "SESSION UNTIL"];
-        titles.extend(wide.then_some("SELECTORS"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.name.clone(),
-            self.state.to_owned(),
-            self.signed_in_at.clone(),
-            self.session_until.clone(),
-        ];
-        cells.extend(wide.then(|| self.selectors.join(",")));
-        cells
-    }
+fn print(wire: Option<&state::Operator>, context: &Context) -> Result<(), Failure> {
+    let record = describe(&parse_operator(wire)?, "", context.now());
+    context.output.print_record(&record)
 }
 
 pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Failure> {
@@ -149,26 +110,19 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             let mut client = grant::connect_governance(context).await?;
             let asked = wire::SuspendOperatorRequest { id: id.to_string() };
             let done = send_request("suspend the operator", client.suspend_operator(asked)).await?;
-            OperatorDocument::read(done.operator.as_ref(), context.now())?.print(context)
+            print(done.operator.as_ref(), context)
         }
         OperatorCommand::EraseName {
             id: OperatorArg(id),
         } => {
-            #[derive(Serialize)]
-            struct Erased {
-                erased_name_of: String,
-            }
             let operator_id = id.to_string();
             let mut client = SignInClient::new(context.args.connect_server(&context.host).await?);
             let asked = EraseNameRequest {
                 operator_id: operator_id.clone(),
             };
             send_request("erase the name", client.erase_name(asked)).await?;
-            let fields = [("erased the name of", operator_id.clone())];
-            let erased_name_of = operator_id;
-            context
-                .output
-                .print_item(&Erased { erased_name_of }, &fields)
+            let erased = record! { "erased_name_of": operator_id => label("erased the name of") };
+            context.output.print_record(&erased)
         }
         OperatorCommand::Resume {
             id: OperatorArg(id),
@@ -177,7 +131,7 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             let asked = wire::ResumeOperatorRequest { id: id.to_string() };
             let call = async |asked| client.resume_operator(asked).await;
             let done = send_with_approval(context, "let the operator back in", asked, call).await?;
-            OperatorDocument::read(done.operator.as_ref(), context.now())?.print(context)
+            print(done.operator.as_ref(), context)
         }
     }
 }
@@ -198,7 +152,7 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
             })
             .await?;
         for wire in &page.operators {
-            operators.push(OperatorDocument::read(Some(wire), context.now())?);
+            operators.push(parse_operator(Some(wire))?);
         }
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -210,10 +164,11 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
     let mut names = send_request("list the names of operators", asked)
         .await?
         .names;
-    for operator in &mut operators {
-        operator.name = names.remove(&operator.id).unwrap_or_default();
-    }
-    context.output.print_list(&operators, "operators")
+    let records = operators.iter().map(|operator| {
+        let name = names.remove(&operator.id.to_string()).unwrap_or_default();
+        describe(operator, &name, context.now())
+    });
+    context.output.print_records(records, "operators")
 }
 
 #[cfg(test)]

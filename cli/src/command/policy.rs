@@ -1,7 +1,7 @@
 //! `mintmark policy`: manages the site policy that denies remote actions or requires approval for them.
 //!
 //! A policy can be tested against past events before it is set, and testing changes nothing. `rego` evaluates policies,
-//! and `ca_server::request` decides when servers consult them.
+//! and servers decide when to consult them.
 
 mod rego;
 
@@ -9,24 +9,22 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use mintmark_access::site_policy::{
-    CURRENT_EXECUTABLE_PATH, PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict,
-};
+use mintmark_access::site_policy::{PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::{print_note, to_one_line};
-use mintmark_identity::clock::Timestamp;
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
 use mintmark_state::POLICY_BYTES_MAX;
 use mintmark_state::changes::ChangeAssembler;
 use mintmark_verifier::search::read_leaves_between;
-use serde::Serialize;
 
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;
@@ -111,20 +109,14 @@ fn unusable(name: &str) -> Failure {
 }
 
 async fn show(context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct PolicyDocument<'a> {
-        policy: &'a str,
-        changed_at: String,
-    }
     let mut client = connect_approvals(context).await?;
     let asked = client.get_policy(wire::GetPolicyRequest {});
     let found = send_request("read the policy", asked).await?;
     let policy = found.policy.unwrap_or_default();
     if context.output.is_machine_readable() {
-        let changed_at = Timestamp::from_unix_millis(policy.changed_at_ms).to_string();
-        return context.output.print_structured(&PolicyDocument {
-            policy: &policy.text,
-            changed_at,
+        return context.output.print_record(&record! {
+            "policy": policy.text;
+            "changed_at": format_unix_millis(policy.changed_at_ms);
         });
     }
     if policy.text.is_empty() {
@@ -134,94 +126,41 @@ async fn show(context: &Context) -> Result<(), Failure> {
 }
 
 async fn change(text: String, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct ChangedPolicy {
-        policy: &'static str,
-        changed_at: String,
-    }
     let mut client = connect_approvals(context).await?;
     let call = async |asked| client.change_policy(asked).await;
     let asked = wire::ChangePolicyRequest { text };
     let changed = send_with_approval(context, "change the policy", asked, call).await?;
     let policy = changed.policy.unwrap_or_default();
-    let document = ChangedPolicy {
-        policy: if policy.text.is_empty() {
-            "none"
-        } else {
-            "in use"
-        },
-        changed_at: Timestamp::from_unix_millis(policy.changed_at_ms).to_string(),
+    context.output.print_record(&record! {
+        "policy": if policy.text.is_empty() { "none" } else { "in use" } => label("policy");
+        "changed_at": format_unix_millis(policy.changed_at_ms) => label("since");
+    })
+}
+
+/// Describes a past action if the policy would deny it or require approval for it.
+fn describe_objection(leaf: u64, event: &PolicyEvent, verdict: &PolicyVerdict) -> Option<Record> {
+    let objection = match (verdict.deny.as_slice(), verdict.approvals) {
+        ([], 0) => return None,
+        ([], approvals) => format!("needs {approvals} approvals"),
+        (reasons, _) => format!("refused: {}", to_one_line(&reasons.join("; "))),
     };
-    let fields = [
-        ("policy", document.policy.to_owned()),
-        ("since", document.changed_at.clone()),
-    ];
-    context.output.print_item(&document, &fields)
-}
-
-/// A past action that the policy would deny or require approval for.
-#[derive(Debug, Serialize)]
-struct PolicyObjection {
-    leaf: u64,
-    time: String,
-    actor: String,
-    action: String,
-    subject: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    deny: Vec<String>,
-    #[serde(skip_serializing_if = "is_zero")]
-    approvals: u32,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
-const fn is_zero(number: &u32) -> bool {
-    *number == 0
-}
-
-impl PolicyObjection {
-    fn new(leaf: u64, event: &PolicyEvent, verdict: PolicyVerdict) -> Option<Self> {
-        let entry = event.entry.as_ref().map(|entry| &entry.spiffe_id);
-        let subject = entry.unwrap_or(&event.subject);
-        (!verdict.deny.is_empty() || verdict.approvals > 0).then(|| Self {
-            leaf,
-            time: event.time.clone(),
-            actor: event.actor.clone(),
-            action: event.action.clone(),
-            subject: subject.clone(),
-            deny: verdict.deny,
-            approvals: verdict.approvals,
-        })
-    }
-
-    fn words(&self) -> String {
-        match self.deny.is_empty() {
-            true => format!("needs {} approvals", self.approvals),
-            false => format!("refused: {}", to_one_line(&self.deny.join("; "))),
-        }
-    }
-}
-
-impl TableRow for PolicyObjection {
-    fn column_titles(_wide: bool) -> Vec<&'static str> {
-        vec!["LEAF", "TIME", "ACTOR", "ACTION", "SUBJECT", "POLICY"]
-    }
-
-    fn cells(&self, _wide: bool) -> Vec<String> {
-        vec![
-            self.leaf.to_string(),
-            self.time.clone(),
-            self.actor.clone(),
-            self.action.clone(),
-            self.subject.clone(),
-            self.words(),
-        ]
-    }
+    Some(record! {
+        "leaf": leaf => column("LEAF");
+        "time": event.time => column("TIME");
+        "actor": event.actor => column("ACTOR");
+        "action": event.action => column("ACTION");
+        "subject": event.entry.as_ref().map_or(&event.subject, |entry| &entry.spiffe_id) => column("SUBJECT");
+        "deny": verdict.deny => omit_empty;
+        "approvals": verdict.approvals => omit_empty;
+        _: objection => column("POLICY");
+    })
 }
 
 async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
     let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
-    let evaluator = PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH));
+    let program = std::env::current_exe().map_err(|e| evaluation_failure(&e))?;
+    let evaluator = PolicyEvaluator::new(&program);
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();
     let mut events = Vec::new();
@@ -233,7 +172,8 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
         }
     };
     let mut assembler = ChangeAssembler::default();
-    read_leaves_between(args.since.resolve(now)..now, context, |leaf| {
+    let channel = context.args.connect_server(&context.host).await?;
+    read_leaves_between(args.since.resolve(now)..now, &channel, |leaf| {
         assembler.push(leaf).into_iter().for_each(&mut add);
         Ok(())
     })
@@ -253,10 +193,10 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
         };
         let verdicts = evaluator.evaluate(&question).await.map_err(wrong)?;
         let judged = batch.iter().zip(verdicts);
-        objections
-            .extend(judged.filter_map(|((leaf, event), verdict)| {
-                PolicyObjection::new(*leaf, event, verdict)
-            }));
+        objections.extend(
+            judged
+                .filter_map(|((leaf, event), verdict)| describe_objection(*leaf, event, &verdict)),
+        );
     }
     print_note(&match events.len() {
         0 => "0 actions were tried: in this time, nobody did anything that a policy is asked about. It is never asked about \
@@ -267,21 +207,23 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
             objections.len()
         ),
     });
-    context.output.print_list(&objections, "objections")
+    context.output.print_records(objections, "objections")
 }
 
 /// Evaluates a query from standard input. Exceeding the resource limits terminates this process.
 fn evaluate() -> Result<(), Failure> {
-    let failed = |cause: &dyn std::error::Error| {
-        let what = "the policy cannot be evaluated";
-        Failure::new("MM-3711", Exit::Failure, what).with_cause(cause)
-    };
-    limit_memory_and_cpu(MEMORY_MAX, SECONDS_MAX).map_err(|e| failed(&e))?;
+    limit_memory_and_cpu(MEMORY_MAX, SECONDS_MAX).map_err(|e| evaluation_failure(&e))?;
     let mut input = Vec::new();
     let read = std::io::stdin().take(QUESTION_MAX).read_to_end(&mut input);
-    read.map_err(|e| failed(&e))?;
-    let question = serde_json::from_slice(&input).map_err(|e| failed(&e))?;
+    read.map_err(|e| evaluation_failure(&e))?;
+    let question = serde_json::from_slice(&input).map_err(|e| evaluation_failure(&e))?;
     let verdicts = rego::evaluate_policy(question);
-    let answer = serde_json::to_vec(&verdicts).map_err(|e| failed(&e))?;
-    std::io::stdout().write_all(&answer).map_err(|e| failed(&e))
+    let answer = serde_json::to_vec(&verdicts).map_err(|e| evaluation_failure(&e))?;
+    std::io::stdout()
+        .write_all(&answer)
+        .map_err(|e| evaluation_failure(&e))
+}
+
+fn evaluation_failure(cause: &dyn std::error::Error) -> Failure {
+    Failure::new("MM-3711", Exit::Failure, "the policy cannot be evaluated").with_cause(cause)
 }

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::{
     APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval,
 };
@@ -31,7 +32,6 @@ use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::state::v1::Role;
 use mintmark_state::describe_request;
-use serde::Serialize;
 
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
@@ -131,111 +131,39 @@ pub struct VerifyArgs {
     vkey: Option<String>,
 }
 
-/// The output form of a request.
-#[derive(Debug, Serialize)]
-struct RequestDocument {
-    id: String,
-    state: &'static str,
-    action: Vec<String>,
-    requester: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
-    opened_at: String,
-    expires_at: String,
-    approvals: Vec<ApprovalDocument>,
-    approvals_needed: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due_at: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    confirm_by: Option<String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    ended_by: String,
-    emergency: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct ApprovalDocument {
-    operator: String,
-    at: String,
-    leaf: u64,
-}
-
-impl RequestDocument {
-    fn new(request: &ActionRequest) -> Self {
-        let approvals = request.approvals.iter().map(|one| ApprovalDocument {
-            operator: one.operator.clone(),
-            at: format_unix_millis(one.at_ms),
-            leaf: one.leaf_index,
-        });
-        Self {
-            id: request.id.clone(),
-            state: state_name(request),
-            action: words(request).unwrap_or_else(|_| vec!["unknown to this version".to_owned()]),
-            requester: request.requester.clone(),
-            reason: request.reason.clone(),
-            opened_at: format_unix_millis(request.opened_at_ms),
-            expires_at: format_unix_millis(request.expires_at_ms),
-            approvals: approvals.collect(),
-            approvals_needed: request.approvals_needed,
-            due_at: format_optional_unix_millis(request.due_at_ms),
-            confirm_by: format_optional_unix_millis(request.confirm_by_ms),
-            ended_by: request.ended_by.clone(),
-            emergency: request.emergency,
-        }
+fn describe(request: &ActionRequest) -> Record {
+    let state = state_name(request);
+    let is_open = state == "open";
+    let action = words(request).unwrap_or_else(|_| vec!["unknown to this version".to_owned()]);
+    let (given, needed) = (request.approvals.len(), request.approvals_needed);
+    let (mut approvals, mut lines) = (Vec::new(), vec![format!("{given} of {needed}")]);
+    for one in &request.approvals {
+        let at = format_unix_millis(one.at_ms);
+        approvals.push(record! { "operator": one.operator; "at": at; "leaf": one.leaf_index });
+        lines.push(format!("{} at {at}", one.operator));
     }
-
-    fn fields(&self) -> Vec<(&'static str, String)> {
-        let approvals = self.approvals.iter();
-        let mut approvals: Vec<_> = approvals
-            .map(|one| format!("{} at {}", one.operator, one.at))
-            .collect();
-        approvals.insert(
-            0,
-            format!("{} of {}", self.approvals.len(), self.approvals_needed),
-        );
-        let mut fields = vec![
-            ("request", self.id.clone()),
-            ("state", self.state.to_owned()),
-            ("action", self.action.join("\n")),
-            ("asked by", self.requester.clone()),
-        ];
-        fields.extend((!self.reason.is_empty()).then(|| ("reason", self.reason.clone())));
-        fields.push(("opened", self.opened_at.clone()));
-        fields.push(("approvals", approvals.join("\n")));
-        if self.state == "open" {
-            fields.push(("expires", self.expires_at.clone()));
-            let due = self.due_at.iter();
-            fields.extend(due.map(|due| ("done by itself", format!("at {due}, unless denied"))));
-        }
-        let confirm = self.confirm_by.iter();
-        fields.extend(confirm.map(|end| ("to be confirmed", format!("by {end}"))));
-        fields.extend((!self.ended_by.is_empty()).then(|| ("denied by", self.ended_by.clone())));
-        fields
-    }
-}
-
-impl TableRow for RequestDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "STATE", "ACTION", "APPROVALS", "EXPIRES"];
-        if wide {
-            titles.extend(["ASKED BY", "REASON"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.state.to_owned(),
-            headline(&self.action),
-            format!("{}/{}", self.approvals.len(), self.approvals_needed),
-            // For an emergency action, show the confirmation deadline.
-            self.confirm_by.as_ref().unwrap_or(&self.expires_at).clone(),
-        ];
-        if wide {
-            cells.extend([self.requester.clone(), self.reason.clone()]);
-        }
-        cells
+    let expires_at = format_unix_millis(request.expires_at_ms);
+    let due_at = format_optional_unix_millis(request.due_at_ms);
+    let confirm_by = format_optional_unix_millis(request.confirm_by_ms);
+    record! {
+        "id": request.id => column("ID"), label("request");
+        "state": state => column("STATE"), label("state");
+        "action": action => column("ACTION"), label("action"), cell(headline(&action));
+        "requester": request.requester => wide("ASKED BY"), label("asked by");
+        "reason": request.reason => omit_empty, wide("REASON"), optional_label("reason");
+        "opened_at": format_unix_millis(request.opened_at_ms) => label("opened");
+        _: lines => column("APPROVALS"), label("approvals"), cell(format!("{given}/{needed}"));
+        // For an emergency action, the table shows the confirmation deadline.
+        "expires_at": expires_at => column("EXPIRES"), cell(confirm_by.as_ref().unwrap_or(&expires_at));
+        "approvals": approvals;
+        "approvals_needed": needed;
+        "due_at": due_at => optional;
+        "confirm_by": confirm_by => optional;
+        _: is_open.then_some(&expires_at) => optional_label("expires");
+        _: due_at.filter(|_| is_open).map(|due| format!("at {due}, unless denied")) => optional_label("done by itself");
+        _: confirm_by.map(|end| format!("by {end}")) => optional_label("to be confirmed");
+        "ended_by": request.ended_by => omit_empty, optional_label("denied by");
+        "emergency": request.emergency;
     }
 }
 
@@ -304,8 +232,7 @@ pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failu
 }
 
 fn show(request: &ActionRequest, context: &Context) -> Result<(), Failure> {
-    let document = RequestDocument::new(request);
-    context.output.print_item(&document, &document.fields())
+    context.output.print_record(&describe(request))
 }
 
 async fn list(all: bool, context: &Context) -> Result<(), Failure> {
@@ -325,8 +252,9 @@ async fn list(all: bool, context: &Context) -> Result<(), Failure> {
         }
     }
     requests.sort_by_key(|one| one.opened_at_ms);
-    let documents: Vec<_> = requests.iter().map(RequestDocument::new).collect();
-    context.output.print_list(&documents, "requests")
+    context
+        .output
+        .print_records(requests.iter().map(describe), "requests")
 }
 
 async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
@@ -542,7 +470,12 @@ mod tests {
             confirm_by_ms: 1_790_050_000_000,
             ..ActionRequest::default()
         };
-        let ends = |request: &ActionRequest| RequestDocument::new(request).cells(false).pop();
+        let ends = |request: &ActionRequest| {
+            describe(request)
+                .columns(false)
+                .last()
+                .map(|(_, cell)| cell)
+        };
         assert_eq!(
             ends(&request),
             Some(format_unix_millis(request.confirm_by_ms))

@@ -5,6 +5,7 @@
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,11 +13,13 @@ use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::hidden_input::prompt_hidden;
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::context::decode_text;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_governance::workload_secret::{SECRET_VALUE_MAX, SecretName};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
@@ -24,7 +27,6 @@ use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::secrets::v1 as wire;
 use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::entry::resolve_entry_id;
@@ -159,85 +161,34 @@ pub struct SecretEntryArgs {
     entry: String,
 }
 
-#[derive(Serialize)]
-struct SecretDocument {
-    name: String,
-    scope: String,
-    owner: String,
-    version: u64,
-    changed_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rotate_every_seconds: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rotation_due: Option<String>,
-    entry_ids: Vec<String>,
-}
-
-impl From<wire::Secret> for SecretDocument {
-    fn from(secret: wire::Secret) -> Self {
-        let due = rotation_due_at(&secret);
-        Self {
-            name: secret.name,
-            scope: secret.scope,
-            owner: secret.owner,
-            version: secret.version,
-            changed_at: Timestamp::from_unix_millis(secret.changed_at_ms).to_string(),
-            rotate_every_seconds: (secret.rotate_every_seconds != 0)
-                .then_some(secret.rotate_every_seconds),
-            rotation_due: due.map(|due| due.to_string()),
-            entry_ids: secret.entry_ids,
-        }
-    }
-}
-
-impl TableRow for SecretDocument {
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["NAME", "SCOPE", "OWNER", "CHANGED", "ROTATION DUE"];
-        titles.extend(wide.then_some("ENTRIES"));
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let due = self.rotation_due.clone();
-        let mut cells = vec![
-            self.name.clone(),
-            self.scope.clone(),
-            self.owner.clone(),
-            self.changed_at.clone(),
-            due.unwrap_or_default(),
-        ];
-        cells.extend(wide.then(|| self.entry_ids.join(", ")));
-        cells
+fn describe(secret: &wire::Secret) -> Record {
+    let due = rotation_due_at(secret);
+    let period = due.map(|_| DurationText(Duration::from_secs(secret.rotate_every_seconds)));
+    record! {
+        "name": secret.name => column("NAME"), label("secret");
+        "scope": secret.scope => column("SCOPE"), label("scope");
+        "owner": secret.owner => column("OWNER");
+        "version": secret.version => label("version");
+        "changed_at": format_unix_millis(secret.changed_at_ms) => column("CHANGED"), label("changed");
+        _: secret.owner => optional_label("owner");
+        "rotate_every_seconds": secret.rotate_every_seconds => omit_empty;
+        _: period.map(|period| period.to_string()) => optional_label("rotate every");
+        "rotation_due": due => optional, column("ROTATION DUE"), optional_label("due"), or("");
+        "entry_ids": secret.entry_ids => label("entries"), or("none yet: mintmark secret allow");
+        _: secret.entry_ids.join(", ") => wide("ENTRIES");
     }
 }
 
 fn rotation_due_at(secret: &wire::Secret) -> Option<Timestamp> {
-    let period = std::time::Duration::from_secs(secret.rotate_every_seconds);
+    let period = Duration::from_secs(secret.rotate_every_seconds);
     let changed = Timestamp::from_unix_millis(secret.changed_at_ms);
     (!period.is_zero()).then(|| changed.saturating_add(period))
 }
 
 fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure> {
-    let document = SecretDocument::from(secret.unwrap_or_default());
-    let period = document.rotate_every_seconds;
-    let period = period.map(std::time::Duration::from_secs);
-    let mut fields = vec![
-        ("secret", document.name.clone()),
-        ("scope", document.scope.clone()),
-        ("version", document.version.to_string()),
-        ("changed", document.changed_at.clone()),
-    ];
-    if !document.owner.is_empty() {
-        fields.push(("owner", document.owner.clone()));
-    }
-    fields.extend(period.map(|period| ("rotate every", DurationText(period).to_string())));
-    fields.extend(document.rotation_due.clone().map(|due| ("due", due)));
-    let entries = match document.entry_ids.as_slice() {
-        [] => "none yet: mintmark secret allow".to_owned(),
-        ids => ids.join("\n"),
-    };
-    fields.push(("entries", entries));
-    context.output.print_item(&document, &fields)
+    context
+        .output
+        .print_record(&describe(&secret.unwrap_or_default()))
 }
 
 pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failure> {
@@ -286,17 +237,12 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
         SecretCommand::Get { name, .. } => show(&mut client, &name, context).await,
         SecretCommand::List { overdue } => show_all(&mut client, overdue, context).await,
         SecretCommand::Delete { name } => {
-            #[derive(Serialize)]
-            struct Deleted {
-                deleted: String,
-            }
             let name = name.to_string();
             let asked = wire::DeleteSecretRequest { name: name.clone() };
             send_request("delete the secret", client.delete_secret(asked)).await?;
-            let fields = [("deleted", name.clone())];
             context
                 .output
-                .print_item(&Deleted { deleted: name }, &fields)
+                .print_record(&record! { "deleted": name => label("deleted") })
         }
         SecretCommand::Allow(SecretEntryArgs { name, entry }) => {
             let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
@@ -324,12 +270,12 @@ async fn show_all(
     let is_shown =
         |secret: &wire::Secret| !overdue || rotation_due_at(secret).is_some_and(|due| due <= now);
     let secrets = list(client).await?.into_iter().filter(is_shown);
-    let documents: Vec<SecretDocument> = secrets.map(Into::into).collect();
+    let records = secrets.map(|secret| describe(&secret));
     let kind = match overdue {
         true => "overdue secrets",
         false => "secrets",
     };
-    context.output.print_list(&documents, kind)
+    context.output.print_records(records, kind)
 }
 
 async fn show(
@@ -357,21 +303,14 @@ async fn read_value(
     name: SecretName,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct ValueDocument {
-        name: String,
-        version: u64,
-        /// Values may be binary.
-        base64: String,
-    }
     let name = name.to_string();
     let asked = client.read_secret(wire::ReadSecretRequest { name: name.clone() });
     let read = send_request("read the value", asked).await?;
     if context.output.is_machine_readable() {
-        return context.output.print_structured(&ValueDocument {
-            name,
-            version: read.version,
-            base64: STANDARD.encode(&read.value),
+        return context.output.print_record(&record! {
+            "name": name;
+            "version": read.version;
+            "base64": STANDARD.encode(&read.value);
         });
     }
     let text = decode_text(Path::new("the value"), &read.value);

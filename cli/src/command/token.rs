@@ -10,6 +10,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::invitation::Invitation;
 use mintmark_cli_common::join_token::token_id;
+use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::Failure;
@@ -73,23 +74,6 @@ Examples:
     },
 }
 
-#[derive(Serialize)]
-struct TokenDocument {
-    /// Identifies the token in `token list`, `token revoke` and the audit log.
-    id: String,
-    token: String,
-    expires_at: i64,
-    /// The join command for scripts. Terminal output uses one that prompts for the token.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    command: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pin: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    server_addresses: Vec<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    non_voter: bool,
-}
-
 /// The part of an agent's configuration that lets it join.
 #[derive(Serialize)]
 struct AgentJoinConfig {
@@ -114,12 +98,12 @@ impl AgentJoinConfig {
     }
 
     /// Returns true unless printing would leak the token into a script's log.
-    fn may_be_said(&self) -> bool {
+    fn is_safe_to_print(&self) -> bool {
         self.join_token.is_none() || std::io::stdout().is_terminal()
     }
 
     /// Prints the configuration as a note. Programs read the same values from the structured output.
-    fn say(&self) {
+    fn print(&self) {
         if let Ok(lines) = toml::to_string(self) {
             print_note(&format!("\nFor the agent's configuration:\n\n{lines}"));
         }
@@ -133,21 +117,6 @@ async fn invitation(channel: Channel) -> Option<Invitation> {
     Some(Invitation::from_status(&asked.await.ok()?.into_inner()))
 }
 
-/// Reports the file that a token was written to.
-fn written(path: &Path, expires_at: i64, context: &Context) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Written {
-        file: String,
-        expires_at: i64,
-    }
-    let file = path.display().to_string();
-    let expires = Timestamp::from_unix_secs(expires_at).to_string();
-    let fields = [("token in", file.clone()), ("expires", expires)];
-    context
-        .output
-        .print_item(&Written { file, expires_at }, &fields)
-}
-
 /// Writes or prints an agent's token, and prints the rest of its join configuration.
 fn hand_out(
     made: JoinToken,
@@ -157,9 +126,13 @@ fn hand_out(
 ) -> Result<(), Failure> {
     let join = invitation.as_ref().map(|to| to.for_agent(&made.value));
     let mut lines = invitation.map(AgentJoinConfig::of);
+    let expires = Timestamp::from_unix_secs(made.expires_at).to_string();
     if let Some(path) = write {
         context.write(&path, &made.value, 0o600)?;
-        written(&path, made.expires_at, context)?;
+        context.output.print_record(&record! {
+            "file": path.display().to_string() => label("token in");
+            "expires_at": made.expires_at => label("expires"), text(expires);
+        })?;
         let path = std::path::absolute(&path).unwrap_or(path);
         // `mintmark dev` restarts its agent automatically.
         #[cfg(feature = "daemons")]
@@ -168,28 +141,22 @@ fn hand_out(
             lines.join_token_file = Some(path);
         }
     } else {
-        let document = TokenDocument {
-            non_voter: false,
-            id: token_id(&made.value),
-            token: made.value,
-            expires_at: made.expires_at,
-            command: join.as_ref().map(|join| join.command.clone()),
-            pin: lines.as_ref().map(|lines| lines.trust_domain_key.clone()),
-            server_addresses: lines
-                .as_ref()
-                .map_or_else(Vec::new, |lines| lines.server_addresses.clone()),
-        };
-        let expires = Timestamp::from_unix_secs(document.expires_at).to_string();
-        let mut fields = vec![("token", document.token.clone()), ("expires", expires)];
-        fields.extend(join.map(|join| ("on its machine", join.text_to_paste())));
-        context.output.print_item(&document, &fields)?;
+        context.output.print_record(&record! {
+            "id": token_id(&made.value);
+            "token": made.value => label("token");
+            "expires_at": made.expires_at => label("expires"), text(expires);
+            "command": join.as_ref().map(|join| &join.command) => optional;
+            "pin": lines.as_ref().map(|lines| &lines.trust_domain_key) => optional;
+            "server_addresses": lines.as_ref().map(|lines| &lines.server_addresses) => omit_empty;
+            _: join.map(|join| join.text_to_paste()) => optional_label("on its machine");
+        })?;
         if let Some(lines) = &mut lines {
-            lines.join_token = Some(document.token);
+            lines.join_token = Some(made.value);
         }
     }
     let is_for_person = !context.output.is_machine_readable();
-    if let Some(lines) = lines.filter(|lines| is_for_person && lines.may_be_said()) {
-        lines.say();
+    if let Some(lines) = lines.filter(|lines| is_for_person && lines.is_safe_to_print()) {
+        lines.print();
     }
     Ok(())
 }
@@ -256,23 +223,17 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             let expires = Timestamp::from_unix_millis(made.expires_at_ms);
             let join = invitation(channel).await;
             let join = join.map(|to| to.for_server(&made.token));
-            let document = TokenDocument {
-                command: join.as_ref().map(|join| join.command.clone()),
-                id: token_id(&made.token),
-                token: made.token,
-                expires_at: expires.unix_secs(),
-                pin: Some(hex::encode(&made.pin)),
-                server_addresses: Vec::new(),
-                non_voter,
-            };
-            let mut fields = vec![
-                ("token", document.token.clone()),
-                ("pin", document.pin.clone().unwrap_or_default()),
-                ("expires", expires.to_string()),
-            ];
-            fields.extend(non_voter.then(|| ("role", "non-voter".to_owned())));
-            fields.extend(join.map(|join| ("on its machine", join.text_to_paste())));
-            context.output.print_item(&document, &fields)
+            context.output.print_record(&record! {
+                "id": token_id(&made.token);
+                "token": made.token => label("token");
+                "expires_at": expires.unix_secs();
+                "command": join.as_ref().map(|join| &join.command) => optional;
+                "pin": hex::encode(&made.pin) => label("pin");
+                _: expires => label("expires");
+                "non_voter": non_voter => omit_empty;
+                _: non_voter.then_some("non-voter") => optional_label("role");
+                _: join.map(|join| join.text_to_paste()) => optional_label("on its machine");
+            })
         }
     }
 }

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_client::workload_api;
 use mintmark_workload_api::client::Client;
-use serde::Serialize;
 
-pub mod fetch;
-pub mod inspect;
+mod fetch;
+mod inspect;
 mod mint;
 mod verify;
 
@@ -90,20 +91,16 @@ pub async fn run(command: X509Command, context: &Context) -> Result<(), Failure>
     }
 }
 
-/// Prints certificates one after another, using `fields` for human-readable output.
-fn print_certificates<T: Serialize>(
-    documents: &[T],
-    fields: impl Fn(&T) -> Vec<(&'static str, String)>,
-    context: &Context,
-) -> Result<(), Failure> {
+/// Prints a list of certificates. Humans get the detail view of each.
+fn print_certificates(records: Vec<Record>, context: &Context) -> Result<(), Failure> {
     if context.output.is_machine_readable() {
-        return context.output.print_structured(&documents);
+        return context.output.print_records(records, "certificates");
     }
-    for (index, document) in documents.iter().enumerate() {
+    for (index, record) in records.iter().enumerate() {
         if index > 0 {
             context.output.print_raw("")?;
         }
-        context.output.print_item(document, &fields(document))?;
+        context.output.print_record(record)?;
     }
     Ok(())
 }

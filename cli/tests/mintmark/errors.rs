@@ -1,4 +1,4 @@
-//! Every error code of the command line stands in the error index, and the index has no others.
+//! Every error code of the command line is in the error index, and the index has no others.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
@@ -32,7 +32,17 @@ fn sources(directory: &Path, found: &mut String) {
 fn every_code_is_in_the_error_index_and_no_other() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut source = String::new();
-    sources(&root.join("src"), &mut source);
+    for directory in [
+        "src",
+        "common/src",
+        "daemons/src",
+        "doctor/src",
+        "svid-files/src",
+        "../client",
+        "../witness/src",
+    ] {
+        sources(&root.join(directory), &mut source);
+    }
     let index = std::fs::read_to_string(root.join("../docs/errors.md")).unwrap();
     assert_eq!(codes(&source, "\""), codes(&index, "| "));
 }

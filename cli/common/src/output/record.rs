@@ -46,6 +46,17 @@ impl Record {
         self
     }
 
+    /// Appends lines to the detail view, for labels that are computed or repeated.
+    #[must_use]
+    pub fn and_lines<L: Into<Cow<'static, str>>>(
+        mut self,
+        lines: impl IntoIterator<Item = (L, String)>,
+    ) -> Self {
+        let line = |(label, text)| Field::with_value(None, Ok(Value::Text(text))).label(label);
+        self.0.extend(lines.into_iter().map(line));
+        self
+    }
+
     /// Returns the title and cell of each column. The columns of `-o wide` come last.
     pub fn columns(&self, wide: bool) -> impl Iterator<Item = (&'static str, String)> {
         let all = self.0.iter();

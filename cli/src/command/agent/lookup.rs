@@ -3,7 +3,6 @@
 //! A name resolves to the agent that currently holds it. A banned agent matches only if no other agent does.
 
 use mintmark_cli_common::agent_presence::strip_trust_domain;
-use mintmark_cli_common::context::Context;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
@@ -13,23 +12,19 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
-use super::{AgentDocument, list, with_sights};
+use super::{AttestedAgent, list, with_sights};
 
 const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 
 /// Resolves user input to the SPIFFE ID of an agent.
-pub async fn find_agent(
-    channel: &Channel,
-    id_or_name: &str,
-    context: &Context,
-) -> Result<types::Spiffeid, Failure> {
+pub async fn find_agent(channel: &Channel, id_or_name: &str) -> Result<types::Spiffeid, Failure> {
     let what = "the agent";
     if id_or_name.contains(AGENT_PATH_PREFIX) && !id_or_name.contains('…') {
         return spiffe_id_to_wire(what, id_or_name);
     }
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let agents = list(&mut client, Consistency::Linearizable, None, context).await?;
+    let agents = list(&mut client, Consistency::Linearizable, None).await?;
     let mut found: Vec<&str> = Vec::new();
     if is_partial_id(id_or_name) {
         let ids = agents.iter().map(|agent| &*agent.id);
@@ -46,14 +41,16 @@ pub async fn find_agent(
 }
 
 /// Returns the agents with this node name, given as `spiffe://example.org/node/web-1`, `node/web-1` or `web-1`.
-fn with_name<'a>(agents: &'a [AgentDocument], given: &str) -> Vec<&'a str> {
+fn with_name<'a>(agents: &'a [AttestedAgent], given: &str) -> Vec<&'a str> {
     let wanted = given.trim_start_matches('/');
     let is_wanted = |name: &String| {
         let short = strip_trust_domain(name);
         name == given || short == wanted || short.rsplit('/').next() == Some(wanted)
     };
-    let named = agents.iter().filter(|one| one.names.iter().any(is_wanted));
-    let (banned, admitted): (Vec<_>, Vec<_>) = named.partition(|agent| agent.banned);
+    let named = agents
+        .iter()
+        .filter(|one| one.sight.names.iter().any(is_wanted));
+    let (banned, admitted): (Vec<_>, Vec<_>) = named.partition(|agent| agent.wire.banned);
     let meant = if admitted.is_empty() {
         banned
     } else {
@@ -70,17 +67,22 @@ fn unknown(given: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use mintmark_identity::clock::Timestamp;
+    use mintmark_proto::mintmark::cluster::v1::AgentSight;
 
     use super::*;
 
     #[test]
     fn a_name_means_the_agent_that_has_it_now() {
-        let agent = |id: &str, name: &str, banned| AgentDocument {
+        let agent = |id: &str, name: &str, banned| AttestedAgent {
             id: id.to_owned(),
-            names: vec![format!("spiffe://demo.test/node/{name}")],
-            banned,
-            ..AgentDocument::from_wire(&types::Agent::default(), Timestamp::UNIX_EPOCH)
+            wire: types::Agent {
+                banned,
+                ..types::Agent::default()
+            },
+            sight: AgentSight {
+                names: vec![format!("spiffe://demo.test/node/{name}")],
+                ..AgentSight::default()
+            },
         };
         let mut agents = [
             agent("old", "dev", true),
@@ -97,7 +99,7 @@ mod tests {
         }
         assert_eq!(with_name(&agents, "web"), ["other"], "no other has it");
         assert_eq!(with_name(&agents, "node"), [""; 0]);
-        agents[0].banned = false;
+        agents[0].wire.banned = false;
         assert_eq!(with_name(&agents, "dev"), ["old", "new"]);
     }
 }

@@ -19,7 +19,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::list_agents_request::Filter;
 use tonic::transport::Channel;
 
-use super::{AgentDocument, list, with_sights};
+use super::{AttestedAgent, list, with_sights};
 
 /// Clock state of a server that is in sync with its peers.
 const CLOCK_STATE_GOOD: &str = "good";
@@ -46,16 +46,16 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
         by_expires_before: before.to_string(),
         ..Filter::default()
     };
-    let found = list(client, Consistency::Linearizable, Some(filter), context).await?;
+    let found = list(client, Consistency::Linearizable, Some(filter)).await?;
     let found = with_sights(found, channel).await;
     let gone = found.into_iter().filter(|agent| agent.is_gone(before));
     if args.dry_run {
-        let gone: Vec<AgentDocument> = gone.collect();
+        let gone: Vec<AttestedAgent> = gone.collect();
         return show(&gone, "would be removed", context);
     }
     let (mut removed, mut outcome) = (Vec::new(), Ok(()));
     for agent in gone {
-        match remove(client, &agent, before, context).await {
+        match remove(client, &agent, before).await {
             Ok(true) => removed.push(agent),
             Ok(false) => {}
             Err(failure) => {
@@ -71,8 +71,9 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
     outcome
 }
 
-fn show(agents: &[AgentDocument], what: &str, context: &Context) -> Result<(), Failure> {
-    context.output.print_list(agents, "agents to remove")?;
+fn show(agents: &[AttestedAgent], what: &str, context: &Context) -> Result<(), Failure> {
+    let records = agents.iter().map(|agent| agent.describe(context.now()));
+    context.output.print_records(records, "agents to remove")?;
     if !agents.is_empty() && !context.output.is_machine_readable() {
         print_note(&format!("{what}: {}", agents.len()));
     }
@@ -96,9 +97,8 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
 /// Removes an agent, unless it was banned, returned or was removed since it was listed.
 async fn remove(
     client: &mut AgentClient<Channel>,
-    agent: &AgentDocument,
+    agent: &AttestedAgent,
     before: Timestamp,
-    context: &Context,
 ) -> Result<bool, Failure> {
     let id = Some(spiffe_id_to_wire("the agent", &agent.id)?);
     let asked = wire::GetAgentRequest {
@@ -109,7 +109,7 @@ async fn remove(
         .send_request("show an agent", asked, |asked| client.get_agent(asked))
         .await;
     let present = match unless_missing(present)? {
-        Some(present) => AgentDocument::from_wire(&present, context.now()),
+        Some(present) => AttestedAgent::new(present),
         None => return Ok(false),
     };
     if !present.is_gone(before) {

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::{send_with_approval, send_with_approval_status};
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
@@ -16,7 +18,6 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::control_replacement_request::Order;
 use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use super::kind_name;
@@ -71,31 +72,6 @@ enum AuthorityKindsArg {
     Jwt,
     /// Both X.509 and JWT authorities.
     All,
-}
-
-#[derive(Serialize)]
-struct ReplacementDocument {
-    state: &'static str,
-    started_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ended_at: Option<String>,
-    keep_old: bool,
-    parts: Vec<PartDocument>,
-    /// Unreachable servers that the rotation waits for. While there are any, `expected_by` does not hold.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    blocked_by: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct PartDocument {
-    kind: &'static str,
-    phase: &'static str,
-    successor: String,
-    replaced: Vec<String>,
-    agents: u64,
-    agents_done: u64,
-    waiting_for: Vec<String>,
-    expected_by: String,
 }
 
 pub async fn run(
@@ -244,54 +220,51 @@ async fn blocking_servers(replacement: &wire::Replacement, context: &Context) ->
 
 async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), Failure> {
     let blocking = Box::pin(blocking_servers(replacement, context)).await;
-    let parts = replacement.parts.iter().map(|part| PartDocument {
-        kind: kind_name(part.kind()),
-        phase: phase_name(part.phase()),
-        successor: part.successor.clone(),
-        replaced: part.replaced.clone(),
-        agents: part.agents,
-        agents_done: part.agents_done,
-        waiting_for: part.waiting_for.clone(),
-        expected_by: format_unix_millis(part.expected_by_ms),
-    });
-    let document = ReplacementDocument {
-        state: state_name(replacement),
-        started_at: format_unix_millis(replacement.started_at_ms),
-        ended_at: format_optional_unix_millis(replacement.ended_at_ms),
-        keep_old: replacement.keep_old,
-        parts: parts.collect(),
-        blocked_by: blocking.iter().map(|one| one.name.clone()).collect(),
+    let blocked_by: Vec<&str> = blocking.iter().map(|one| one.name.as_str()).collect();
+    let state = state_name(replacement);
+    let parts = replacement.parts.iter();
+    let record = record! {
+        "state": state => label("rotation");
+        "started_at": format_unix_millis(replacement.started_at_ms) => label("started");
+        "ended_at": format_optional_unix_millis(replacement.ended_at_ms) => optional, optional_label("ended");
+        "keep_old": replacement.keep_old;
+        "parts": Vec::from_iter(parts.clone().map(describe_part));
+        "blocked_by": blocked_by => omit_empty;
     };
-    let mut fields = vec![
-        ("rotation", document.state.to_owned()),
-        ("started", document.started_at.clone()),
-    ];
-    fields.extend(document.ended_at.clone().map(|at| ("ended", at)));
-    for part in &replacement.parts {
-        fields.push((kind_name(part.kind()), doing(part, replacement)));
-    }
-    if let Some(wire::Member { name, node_id, .. }) = blocking.first() {
-        let names = document.blocked_by.join(", ");
-        fields.push(("expected", format!("unknown: no answer from {names}")));
+    let progress = parts
+        .clone()
+        .map(|part| (kind_name(part.kind()), doing(part, replacement)));
+    let (expected, next) = if let Some(wire::Member { name, node_id, .. }) = blocking.first() {
         let next = format!(
             "start {name}. Only if it is permanently lost, remove it: `mintmark cluster remove {node_id}`"
         );
-        fields.push(("next", next));
-        return context.output.print_item(&document, &fields);
+        let names = blocked_by.join(", ");
+        (Some(format!("unknown: no answer from {names}")), next)
+    } else {
+        let end = parts.map(|part| part.expected_by_ms).max();
+        let end = end.filter(|_| state == "running").map(format_unix_millis);
+        (end.map(|end| format!("to end by {end}")), next(replacement))
+    };
+    let outlook = record! {
+        _: expected => optional_label("expected");
+        _: next => label("next");
+    };
+    context
+        .output
+        .print_record(&record.and_lines(progress).and(outlook))
+}
+
+fn describe_part(part: &Part) -> Record {
+    record! {
+        "kind": kind_name(part.kind());
+        "phase": phase_name(part.phase());
+        "successor": part.successor;
+        "replaced": part.replaced;
+        "agents": part.agents;
+        "agents_done": part.agents_done;
+        "waiting_for": part.waiting_for;
+        "expected_by": format_unix_millis(part.expected_by_ms);
     }
-    let last = replacement
-        .parts
-        .iter()
-        .map(|part| part.expected_by_ms)
-        .max();
-    if let Some(last) = last.filter(|_| document.state == "running") {
-        fields.push((
-            "expected",
-            format!("to end by {}", format_unix_millis(last)),
-        ));
-    }
-    fields.push(("next", next(replacement)));
-    context.output.print_item(&document, &fields)
 }
 
 /// Formats the progress, one line per kind of authority.

@@ -5,12 +5,12 @@
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::Failure;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{RemoveServerRequest, RemoveServerResponse};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
-use serde::Serialize;
 use tonic::transport::Channel;
 
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
@@ -27,15 +27,6 @@ pub struct RemoveArgs {
     /// Remove it although too few of the others answer: it stops issuing now, and leaves when they are back.
     #[arg(long)]
     force: bool,
-}
-
-#[derive(Serialize)]
-struct RemovedDocument {
-    node_id: u64,
-    has_left: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pinned_agents: Vec<String>,
-    staying_voters: u32,
 }
 
 pub async fn run(
@@ -60,27 +51,26 @@ pub async fn run(
     };
     let call = async |asked| client.remove_server(asked).await;
     let removed = send_with_approval(context, "remove the server", asked, call).await?;
-    let mut fields = vec![("removed", format!("node {node_id}"))];
-    let left = what_is_left(removed.staying_voters);
-    fields.extend(left.map(|left| ("left", left.to_owned())));
-    fields.push(("next", outlook(&removed, compromised).to_owned()));
-    if !removed.pinned_agents.is_empty() {
-        let agents = removed.pinned_agents.join("\n");
-        let why = "these agents pin the trust-domain key. Once `mintmark cluster status` shows another `join pin`, \
-                   write that into their configurations, as trust_domain_key:";
-        fields.push(("then", format!("{why}\n{agents}")));
-    }
-    let document = RemovedDocument {
-        node_id,
-        has_left: removed.has_left,
-        pinned_agents: removed.pinned_agents,
-        staying_voters: removed.staying_voters,
-    };
-    context.output.print_item(&document, &fields)
+    let update_pins = (!removed.pinned_agents.is_empty()).then(|| {
+        format!(
+            "these agents pin the trust-domain key. Once `mintmark cluster status` shows another `join pin`, \
+             write that into their configurations, as trust_domain_key:\n{}",
+            removed.pinned_agents.join("\n")
+        )
+    });
+    context.output.print_record(&record! {
+        "node_id": node_id => label("removed"), text(format!("node {node_id}"));
+        "has_left": removed.has_left;
+        "pinned_agents": removed.pinned_agents => omit_empty;
+        "staying_voters": removed.staying_voters;
+        _: quorum_warning(removed.staying_voters) => optional_label("left");
+        _: outlook(&removed, compromised) => label("next");
+        _: update_pins => optional_label("then");
+    })
 }
 
 /// Returns a warning if too few voters remain to tolerate a failure.
-fn what_is_left(voters: u32) -> Option<&'static str> {
+fn quorum_warning(voters: u32) -> Option<&'static str> {
     match voters {
         1 => Some(
             "one voting server: if it fails, the cluster stops. Add another: `mintmark token server`",

@@ -5,16 +5,17 @@
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::output::Record;
 use mintmark_cli_common::post_quantum::PostQuantumMode;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval_status;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_governance::openid::check_issuer;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
+use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
 use mintmark_state::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 /// What is to change.
@@ -148,101 +149,53 @@ impl SettingsArgs {
     }
 }
 
-/// The machine-readable settings, with TTLs in seconds.
-#[derive(Debug, Serialize)]
-pub struct SettingsDocument {
-    ca_ttl: u64,
-    x509_svid_ttl: u64,
-    jwt_svid_ttl: u64,
-    agent_svid_ttl: u64,
-    pub pq: &'static str,
-    jwt_issuer: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    jwt_key: Option<&'static str>,
-    /// In seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    jwt_key_life: Option<u64>,
-    development: bool,
-    /// In seconds, or 0 for no limit.
-    audit_keep_issuances: u64,
-    audit_keep_denials: u64,
-    audit_keep_changes: u64,
-    revision: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    oidc: Option<ProviderDocument>,
-    /// The settings in configuration file syntax, for terminal output.
-    #[serde(skip)]
-    pub lines: String,
-}
-
-/// The identity provider's settings.
-#[derive(Debug, Serialize)]
-struct ProviderDocument {
-    issuer: String,
-    client_id: String,
-    groups_claim: String,
-    second_factor_acr: Vec<String>,
-    second_factor_amr: Vec<String>,
-}
-
-impl From<&Provider> for ProviderDocument {
-    fn from(provider: &Provider) -> Self {
-        Self {
-            issuer: provider.issuer.clone(),
-            client_id: provider.client_id.clone(),
-            groups_claim: provider.groups_claim.clone(),
-            second_factor_acr: provider.second_factor_acr.clone(),
-            second_factor_amr: provider.second_factor_amr.clone(),
+/// Describes the settings for JSON and YAML. Durations are in seconds, and a retention of 0 means no limit.
+pub fn describe(settings: &Settings) -> Record {
+    let jwt_key = match settings.jwt_key() {
+        JwtKey::ShortLived => None,
+        JwtKey::Es256 => Some("es256"),
+        JwtKey::Rs256 => Some("rs256"),
+    };
+    let oidc = settings.provider.as_ref().map(|provider| {
+        record! {
+            "issuer": provider.issuer;
+            "client_id": provider.client_id;
+            "groups_claim": provider.groups_claim;
+            "second_factor_acr": provider.second_factor_acr;
+            "second_factor_amr": provider.second_factor_amr;
         }
+    });
+    record! {
+        "ca_ttl": settings.ca_ttl_seconds;
+        "x509_svid_ttl": settings.x509_svid_ttl_seconds;
+        "jwt_svid_ttl": settings.jwt_svid_ttl_seconds;
+        "agent_svid_ttl": settings.agent_svid_ttl_seconds;
+        "pq": pq_name(settings);
+        "jwt_issuer": settings.jwt_issuer;
+        "jwt_key": jwt_key => optional;
+        "jwt_key_life": settings.jwt_key_life_seconds => omit_empty;
+        "development": settings.development;
+        "audit_keep_issuances": settings.keep_issuances_seconds;
+        "audit_keep_denials": settings.keep_denials_seconds;
+        "audit_keep_changes": settings.keep_changes_seconds;
+        "revision": settings.revision;
+        "oidc": oidc => optional;
     }
 }
 
-impl From<&Settings> for SettingsDocument {
-    fn from(settings: &Settings) -> Self {
-        let set = to_key_values(settings)
-            .into_iter()
-            .filter(|(_, value)| !value.is_empty());
-        let lines: Vec<String> = set.map(|(key, value)| format!("{key} = {value}")).collect();
-        Self {
-            lines: lines.join("\n"),
-            ca_ttl: settings.ca_ttl_seconds,
-            x509_svid_ttl: settings.x509_svid_ttl_seconds,
-            jwt_svid_ttl: settings.jwt_svid_ttl_seconds,
-            agent_svid_ttl: settings.agent_svid_ttl_seconds,
-            pq: match settings.pq() {
-                PqMode::Off => PostQuantumMode::Off,
-                PqMode::Hybrid => PostQuantumMode::Hybrid,
-            }
-            .as_str(),
-            jwt_issuer: settings.jwt_issuer.clone(),
-            jwt_key: match settings.jwt_key() {
-                JwtKey::ShortLived => None,
-                JwtKey::Es256 => Some("es256"),
-                JwtKey::Rs256 => Some("rs256"),
-            },
-            jwt_key_life: Some(settings.jwt_key_life_seconds).filter(|life| *life > 0),
-            development: settings.development,
-            audit_keep_issuances: settings.keep_issuances_seconds,
-            audit_keep_denials: settings.keep_denials_seconds,
-            audit_keep_changes: settings.keep_changes_seconds,
-            revision: settings.revision,
-            oidc: settings.provider.as_ref().map(Into::into),
-        }
+pub fn pq_name(settings: &Settings) -> &'static str {
+    match settings.pq() {
+        PqMode::Off => PostQuantumMode::Off.as_str(),
+        PqMode::Hybrid => PostQuantumMode::Hybrid.as_str(),
     }
 }
 
-#[derive(Debug, Serialize)]
-struct AnswerDocument {
-    #[serde(flatten)]
-    settings: SettingsDocument,
-    changed: Vec<ChangeDocument>,
-}
-
-#[derive(Debug, Serialize)]
-struct ChangeDocument {
-    key: &'static str,
-    before: String,
-    after: String,
+/// Formats the settings that have a value in the syntax of a configuration file.
+pub fn config_lines(settings: &Settings) -> Vec<String> {
+    let set = to_key_values(settings)
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty());
+    set.map(|(key, value)| format!("{key} = {value}")).collect()
 }
 
 /// Runs `mintmark cluster settings`.
@@ -277,15 +230,15 @@ pub async fn run(
     for warning in new_issuer_warnings(&before.jwt_issuer, &after.jwt_issuer) {
         print_note(&format!("warning: {warning}"));
     }
-    let fields = to_key_values(&after).map(|(key, value)| {
+    let lines = to_key_values(&after).map(|(key, value)| {
         let was = changed.iter().find(|change| change.key == key);
         (key, was.map_or(value, shown))
     });
-    let document = AnswerDocument {
-        settings: (&after).into(),
-        changed: changed.into_iter().map(Into::into).collect(),
-    };
-    context.output.print_item(&document, &fields)
+    let changes = changed.iter().map(|change| {
+        record! { "key": change.key; "before": change.before; "after": change.after }
+    });
+    let record = describe(&after).and(record! { "changed": Vec::from_iter(changes) });
+    context.output.print_record(&record.and_lines(lines))
 }
 
 /// Returns warnings for a changed issuer, which external services compare exactly.
@@ -314,12 +267,6 @@ fn shown(change: &SettingChange) -> String {
         value => value.to_owned(),
     };
     format!("{} (was {})", word(&change.after), word(&change.before))
-}
-
-impl From<SettingChange> for ChangeDocument {
-    fn from(SettingChange { key, before, after }: SettingChange) -> Self {
-        Self { key, before, after }
-    }
 }
 
 #[cfg(test)]

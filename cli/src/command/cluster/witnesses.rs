@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -15,7 +16,6 @@ use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
-use serde::Serialize;
 use tonic::transport::Channel;
 
 /// What is to change.
@@ -56,119 +56,79 @@ impl From<Mode> for WitnessMode {
     }
 }
 
-/// The machine-readable witness status, with durations in seconds.
-#[derive(Debug, Serialize)]
-struct WitnessesDocument {
-    mode: &'static str,
-    limit: u64,
-    grace: u64,
-    /// The log's public key, which witness operators need.
-    log_vkey: String,
-    policy: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    quorum_at: Option<String>,
-    quorum_size: u64,
-    missing_for: u64,
-    is_late: bool,
-    witnesses: Vec<WitnessDocument>,
-}
-
-#[derive(Debug, Serialize)]
-struct WitnessDocument {
-    name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cosigned_at: Option<String>,
-    size: u64,
-    /// Why it has not cosigned the last checkpoint; empty if it has.
-    problem: String,
-}
-
-impl From<WitnessReport> for WitnessDocument {
-    fn from(report: WitnessReport) -> Self {
-        Self {
-            cosigned_at: format_optional_unix_millis(report.cosigned_at_ms),
-            name: report.name,
-            size: report.size,
-            problem: report.problem,
-        }
-    }
-}
-
-impl WitnessDocument {
-    fn line(&self) -> String {
-        let last = match &self.cosigned_at {
-            Some(at) => format!("cosigned {} leaves at {at}", self.size),
-            None => "has not cosigned yet".to_owned(),
-        };
-        match self.problem.as_str() {
-            "" => format!("{}: {last}", self.name),
-            problem => format!("{}: {last}; now {problem}", self.name),
-        }
-    }
-}
-
 fn duration(seconds: u64) -> String {
     DurationText(Duration::from_secs(seconds)).to_string()
 }
 
-impl From<wire::Witnesses> for WitnessesDocument {
-    fn from(found: wire::Witnesses) -> Self {
-        let settings = found.settings.unwrap_or_default();
-        Self {
-            mode: match settings.mode() {
-                WitnessMode::Off => "off",
-                WitnessMode::Observe => "observe",
-                WitnessMode::Strict => "strict",
-            },
-            limit: settings.limit_seconds,
-            grace: settings.grace_seconds,
-            log_vkey: found.log_vkey,
-            policy: String::from_utf8_lossy(&settings.policy).into_owned(),
-            quorum_at: format_optional_unix_millis(found.quorum_at_ms),
-            quorum_size: found.quorum_size,
-            missing_for: found.missing_seconds,
-            is_late: found.is_late,
-            witnesses: found.witnesses.into_iter().map(Into::into).collect(),
-        }
+fn cosigned(size: u64, at_ms: i64) -> String {
+    match format_optional_unix_millis(at_ms) {
+        Some(at) => format!("cosigned {size} leaves at {at}"),
+        None => "has not cosigned yet".to_owned(),
     }
 }
 
-impl WitnessesDocument {
-    fn mode_line(&self) -> String {
-        let (limit, grace) = (duration(self.limit), duration(self.grace));
-        match self.mode {
-            "strict" => format!(
-                "strict: without a quorum for {limit}, new identities are refused; {grace} later, renewals too"
+fn witness_line(witness: &WitnessReport) -> String {
+    let last = cosigned(witness.size, witness.cosigned_at_ms);
+    match witness.problem.as_str() {
+        "" => format!("{}: {last}", witness.name),
+        problem => format!("{}: {last}; now {problem}", witness.name),
+    }
+}
+
+fn print(found: wire::Witnesses, context: &Context) -> Result<(), Failure> {
+    let settings = found.settings.unwrap_or_default();
+    let (limit, grace) = (
+        duration(settings.limit_seconds),
+        duration(settings.grace_seconds),
+    );
+    let (mode, effect) = match settings.mode() {
+        WitnessMode::Off => ("off", "no witness is asked".to_owned()),
+        WitnessMode::Observe => (
+            "observe",
+            format!("operators are told when there is no quorum for {limit}"),
+        ),
+        WitnessMode::Strict => (
+            "strict",
+            format!(
+                "without a quorum for {limit}, new identities are refused; {grace} later, renewals too"
             ),
-            "observe" => format!("observe: operators are told when there is no quorum for {limit}"),
-            _ => "off: no witness is asked".to_owned(),
+        ),
+    };
+    let is_on = settings.mode() != WitnessMode::Off;
+    let quorum_at = format_optional_unix_millis(found.quorum_at_ms);
+    let quorum = match &quorum_at {
+        Some(at) if found.is_late => format!(
+            "missing since {at}, for {}",
+            duration(found.missing_seconds)
+        ),
+        _ => cosigned(found.quorum_size, found.quorum_at_ms),
+    };
+    let witnesses = found.witnesses.iter().map(|witness| {
+        record! {
+            "name": witness.name;
+            "cosigned_at": format_optional_unix_millis(witness.cosigned_at_ms) => optional;
+            "size": witness.size;
+            "problem": witness.problem;
         }
+    });
+    context.output.print_record(&record! {
+        "mode": mode => label("mode"), text(format!("{mode}: {effect}"));
+        _: is_on.then_some(quorum) => optional_label("quorum");
+        _: is_on.then(|| Vec::from_iter(found.witnesses.iter().map(witness_line))) => optional_label("witnesses");
+        "limit": settings.limit_seconds;
+        "grace": settings.grace_seconds;
+        "log_vkey": found.log_vkey => label("key of the log");
+        "policy": String::from_utf8_lossy(&settings.policy);
+        "quorum_at": quorum_at => optional;
+        "quorum_size": found.quorum_size;
+        "missing_for": found.missing_seconds;
+        "is_late": found.is_late;
+        "witnesses": Vec::from_iter(witnesses);
+    })?;
+    if !is_on && !context.output.is_machine_readable() {
+        print_note("Witnesses need the key of the log. To have them asked: --policy FILE");
     }
-
-    fn quorum_line(&self) -> String {
-        match &self.quorum_at {
-            Some(at) if self.is_late => {
-                format!("missing since {at}, for {}", duration(self.missing_for))
-            }
-            Some(at) => format!("cosigned {} leaves at {at}", self.quorum_size),
-            None => "has not cosigned yet".to_owned(),
-        }
-    }
-
-    fn report(&self, context: &Context) -> Result<(), Failure> {
-        let witnesses: Vec<_> = self.witnesses.iter().map(WitnessDocument::line).collect();
-        let mut fields = vec![("mode", self.mode_line())];
-        if self.mode != "off" {
-            fields.push(("quorum", self.quorum_line()));
-            fields.push(("witnesses", witnesses.join("\n")));
-        }
-        fields.push(("key of the log", self.log_vkey.clone()));
-        context.output.print_item(self, &fields)?;
-        if self.mode == "off" && !context.output.is_machine_readable() {
-            print_note("Witnesses need the key of the log. To have them asked: --policy FILE");
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Runs `mintmark cluster witnesses`.
@@ -196,5 +156,5 @@ pub async fn run(
         ),
         _ => failure,
     })?;
-    WitnessesDocument::from(answer.witnesses.unwrap_or_default()).report(context)
+    print(answer.witnesses.unwrap_or_default(), context)
 }

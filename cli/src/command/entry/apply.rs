@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -136,49 +138,36 @@ pub async fn diff(
     entry_files_args: &EntryFilesArgs,
     context: &Context,
 ) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Field<'a> {
-        field: &'a str,
-        cluster: &'a str,
-        files: &'a str,
-    }
-    #[derive(Serialize)]
-    struct Difference<'a> {
-        change: &'static str,
-        id: &'a str,
-        spiffe_id: &'a str,
-        fields: Vec<Field<'a>>,
-    }
     let changes = entry_files_args.changes(client, context).await?;
     if changes.is_empty() {
         print_note("no difference");
-        return context.output.print_diff(&Vec::<Difference<'_>>::new(), "");
+        return context.output.print_diff(&Vec::<Record>::new(), "");
     }
-    let whole = |change, entry: &'_ EntryDocument| (change, entry.clone(), Vec::new());
-    let created = changes.create.iter();
-    let created = created.map(|one| whole("create", &one.entry));
-    let updated = changes.update.iter();
-    let updated = updated.map(|one| ("update", one.entry.clone(), one.fields.clone()));
-    let deleted = changes.delete.iter().map(|one| whole("delete", one));
-    let all: Vec<_> = created.chain(updated).chain(deleted).collect();
-    let mut text = String::new();
-    let mut documents = Vec::new();
-    for (change, entry, fields) in &all {
+    let none = FieldChanges::new();
+    let created = changes
+        .create
+        .iter()
+        .map(|one| ("create", &one.entry, &none));
+    let updated = changes
+        .update
+        .iter()
+        .map(|one| ("update", &one.entry, &one.fields));
+    let deleted = changes.delete.iter().map(|entry| ("delete", entry, &none));
+    let (mut text, mut all) = (String::new(), Vec::new());
+    for (change, entry, fields) in created.chain(updated).chain(deleted) {
         text.push_str(&format!("{change}  {}  {}\n", entry.spiffe_id, entry.id));
         text.push_str(&field_lines(fields));
-        let fields = fields.iter().map(|(field, cluster, files)| Field {
-            field,
-            cluster,
-            files,
+        let fields = fields.iter().map(|(field, cluster, files)| {
+            record! { "field": field; "cluster": cluster; "files": files }
         });
-        documents.push(Difference {
-            change,
-            id: &entry.id,
-            spiffe_id: &entry.spiffe_id,
-            fields: fields.collect(),
+        all.push(record! {
+            "change": change;
+            "id": entry.id;
+            "spiffe_id": entry.spiffe_id;
+            "fields": Vec::from_iter(fields);
         });
     }
-    context.output.print_diff(&documents, &text)?;
+    context.output.print_diff(&all, &text)?;
     let updated = changes.update.iter().map(|one| &one.entry);
     let planned = changes.create.iter().map(|one| &one.entry).chain(updated);
     parents::warn_about_ids_outside_trust_domain(planned, changes.trust_domain.clone(), context)
@@ -317,9 +306,7 @@ async fn make(
     {
         let origin = created.first().map(|one| one.origin);
         let entries: Vec<_> = created.iter().map(|one| one.entry.clone()).collect();
-        let wire = entries.iter().map(EntryDocument::to_wire);
-        let wire = wire.collect::<Result<_, _>>()?;
-        let outcomes = requests::create(client, wire, origin, context).await;
+        let outcomes = requests::create(client, &entries, origin, context).await?;
         let made = requests::collect_results(outcomes, &entries, "create", &mut failure);
         applied.created.extend(made);
     }

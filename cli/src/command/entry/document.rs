@@ -8,7 +8,8 @@ mod selector_document;
 
 use std::time::Duration;
 
-use mintmark_cli_common::output::TableRow;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
@@ -115,14 +116,8 @@ impl EntryDocument {
     /// Converts the entry to its wire form, validating what can be validated locally.
     pub fn to_wire(&self) -> Result<types::Entry, Failure> {
         let more = self.additional_attributes.unwrap_or_default();
-        let mut selectors = Vec::with_capacity(self.selectors.len());
-        for selector in &self.selectors {
-            let selector = selector.parse()?;
-            selectors.push(types::Selector {
-                r#type: selector.kind().to_owned(),
-                value: selector.value().to_owned(),
-            });
-        }
+        let selectors = self.selectors.iter().map(SelectorDocument::to_wire);
+        let selectors = selectors.collect::<Result<_, _>>()?;
         Ok(types::Entry {
             id: self.id.clone(),
             spiffe_id: Some(spiffe_id_to_wire("spiffe_id", &self.spiffe_id)?),
@@ -190,85 +185,41 @@ impl EntryDocument {
         }
     }
 
-    fn selectors_text(&self, separator: &str) -> String {
-        let texts: Vec<String> = self.selectors.iter().map(ToString::to_string).collect();
-        texts.join(separator)
+    pub fn selector_texts(&self) -> Vec<String> {
+        self.selectors.iter().map(ToString::to_string).collect()
     }
 
     /// Formats the ID, selectors and parent on one line. These distinguish entries with the same SPIFFE ID.
     pub fn parent_and_selectors_line(&self) -> String {
-        let selectors = self.selectors_text(", ");
+        let selectors = self.selector_texts().join(", ");
         format!("{}  {selectors}  below {}", self.id, self.parent_id)
     }
 
-    /// Returns the labelled fields for human-readable output.
-    pub fn fields(&self) -> Vec<(&'static str, String)> {
-        let mut fields = vec![
-            ("id", self.id.clone()),
-            ("spiffe id", self.spiffe_id.clone()),
-            ("parent id", self.parent_id.clone()),
-            ("selectors", self.selectors_text("\n")),
+    pub fn describe(&self) -> Record {
+        let yes = |is_set: bool| is_set.then_some("yes");
+        let expires = Some(self.expires_at.0).filter(|seconds| *seconds != 0);
+        record! {
+            _: self => flatten;
+            _: self.id => column("ID"), label("id"), short_ids;
+            _: self.spiffe_id => column("SPIFFE ID"), label("spiffe id");
+            _: self.parent_id => wide("PARENT"), label("parent id");
+            _: self.selector_texts() => column("SELECTORS"), label("selectors");
             // Users wonder why a new entry does not start at revision 1.
-            (
-                "revision",
-                format!("{}, goes up with each change", self.revision),
-            ),
-            ("x509 ttl", ttl(self.x509_svid_ttl)),
-            ("jwt ttl", ttl(self.jwt_svid_ttl)),
-            ("created", time(self.created_at)),
-        ];
-        let optional = [
-            (
-                "expires",
-                if self.expires_at == ExpiryTime(0) {
-                    String::new()
-                } else {
-                    time(self.expires_at.0)
-                },
-            ),
-            ("dns names", self.dns_names.join("\n")),
-            ("federates with", self.federates_with.join("\n")),
-            ("hint", self.hint.clone()),
-            ("admin", yes(self.admin)),
-            ("downstream", yes(self.downstream)),
-            ("store svid", yes(self.store_svid)),
-            ("no prefetch", yes(self.disable_x509_svid_prefetch)),
-            ("jwt with jti", yes(self.jwt_svid_include_jti)),
-        ];
-        fields.extend(optional.into_iter().filter(|(_, value)| !value.is_empty()));
-        fields
-    }
-}
-
-impl TableRow for EntryDocument {
-    fn has_short_ids() -> bool {
-        true
-    }
-
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "SPIFFE ID", "SELECTORS"];
-        if wide {
-            titles.extend(["PARENT", "X509 TTL", "JWT TTL", "REVISION", "CREATED"]);
+            _: format!("{}, goes up with each change", self.revision) => label("revision");
+            _: ttl(self.x509_svid_ttl) => wide("X509 TTL"), label("x509 ttl");
+            _: ttl(self.jwt_svid_ttl) => wide("JWT TTL"), label("jwt ttl");
+            _: self.revision => wide("REVISION");
+            _: Timestamp::from_unix_secs(self.created_at) => wide("CREATED"), label("created");
+            _: expires.map(Timestamp::from_unix_secs) => optional_label("expires");
+            _: self.dns_names => optional_label("dns names");
+            _: self.federates_with => optional_label("federates with");
+            _: self.hint => optional_label("hint");
+            _: yes(self.admin) => optional_label("admin");
+            _: yes(self.downstream) => optional_label("downstream");
+            _: yes(self.store_svid) => optional_label("store svid");
+            _: yes(self.disable_x509_svid_prefetch) => optional_label("no prefetch");
+            _: yes(self.jwt_svid_include_jti) => optional_label("jwt with jti");
         }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let mut cells = vec![
-            self.id.clone(),
-            self.spiffe_id.clone(),
-            self.selectors_text(","),
-        ];
-        if wide {
-            cells.extend([
-                self.parent_id.clone(),
-                ttl(self.x509_svid_ttl),
-                ttl(self.jwt_svid_ttl),
-                self.revision.to_string(),
-                time(self.created_at),
-            ]);
-        }
-        cells
     }
 }
 
@@ -278,20 +229,12 @@ fn seconds(field: &str, value: u32) -> Result<i32, Failure> {
     })
 }
 
-fn yes(is: bool) -> String {
-    if is { "yes".to_owned() } else { String::new() }
-}
-
 fn ttl(seconds: u32) -> String {
     if seconds == 0 {
         "default".to_owned()
     } else {
         DurationText(Duration::from_secs(seconds.into())).to_string()
     }
-}
-
-fn time(unix_seconds: i64) -> String {
-    Timestamp::from_unix_secs(unix_seconds).to_string()
 }
 
 #[cfg(test)]

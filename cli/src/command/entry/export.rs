@@ -5,71 +5,36 @@
 
 use mintmark_cli_common::join_token::is_join_token_alias;
 use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::document::EntryDocument;
-use super::field_formats::ExpiryTime;
 
-#[derive(Serialize)]
-struct File {
-    entries: Vec<ExportedEntry>,
-}
+/// An entry without the fields that servers manage or that have their default value.
+struct ExportedEntry<'a>(&'a EntryDocument);
 
-#[derive(Serialize)]
-struct ExportedEntry {
-    id: String,
-    spiffe_id: String,
-    parent_id: String,
-    selectors: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    x509_svid_ttl: u32,
-    #[serde(skip_serializing_if = "is_default")]
-    jwt_svid_ttl: u32,
-    #[serde(skip_serializing_if = "is_default")]
-    dns_names: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    hint: String,
-    #[serde(skip_serializing_if = "is_default")]
-    federates_with: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    expires_at: i64,
-    #[serde(skip_serializing_if = "is_default")]
-    admin: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    downstream: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    store_svid: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    disable_x509_svid_prefetch: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    jwt_svid_include_jti: bool,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-impl From<EntryDocument> for ExportedEntry {
-    fn from(entry: EntryDocument) -> Self {
-        let ExpiryTime(expires_at) = entry.expires_at;
-        Self {
-            selectors: entry.selectors.iter().map(ToString::to_string).collect(),
-            id: entry.id,
-            spiffe_id: entry.spiffe_id,
-            parent_id: entry.parent_id,
-            x509_svid_ttl: entry.x509_svid_ttl,
-            jwt_svid_ttl: entry.jwt_svid_ttl,
-            dns_names: entry.dns_names,
-            hint: entry.hint,
-            federates_with: entry.federates_with,
-            expires_at,
-            admin: entry.admin,
-            downstream: entry.downstream,
-            store_svid: entry.store_svid,
-            disable_x509_svid_prefetch: entry.disable_x509_svid_prefetch,
-            jwt_svid_include_jti: entry.jwt_svid_include_jti,
-        }
+impl Serialize for ExportedEntry<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(entry) = self;
+        let record = record! {
+            "id": entry.id;
+            "spiffe_id": entry.spiffe_id;
+            "parent_id": entry.parent_id;
+            "selectors": entry.selector_texts();
+            "x509_svid_ttl": entry.x509_svid_ttl => omit_empty;
+            "jwt_svid_ttl": entry.jwt_svid_ttl => omit_empty;
+            "dns_names": entry.dns_names => omit_empty;
+            "hint": entry.hint => omit_empty;
+            "federates_with": entry.federates_with => omit_empty;
+            "expires_at": entry.expires_at => omit_empty;
+            "admin": entry.admin => omit_empty;
+            "downstream": entry.downstream => omit_empty;
+            "store_svid": entry.store_svid => omit_empty;
+            "disable_x509_svid_prefetch": entry.disable_x509_svid_prefetch => omit_empty;
+            "jwt_svid_include_jti": entry.jwt_svid_include_jti => omit_empty;
+        };
+        record.serialize(serializer)
     }
 }
 
@@ -83,18 +48,19 @@ pub fn print_entries(mut entries: Vec<EntryDocument>, output: Output) -> Result<
             &other.id,
         ))
     });
-    let entries = entries.into_iter().map(ExportedEntry::from).collect();
+    let file = record! { "entries": Vec::from_iter(entries.iter().map(ExportedEntry)) };
     let format = match output.format() {
         OutputFormat::Json => OutputFormat::Json,
         _ => OutputFormat::Yaml,
     };
-    Output::new(format).print_structured(&File { entries })
+    Output::new(format).print_record(&file)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::entry::document::{self, SelectorDocument};
+    use crate::command::entry::field_formats::ExpiryTime;
 
     #[test]
     fn what_is_exported_is_read_as_the_same_entry() {
@@ -110,9 +76,7 @@ mod tests {
             jwt_svid_include_jti: true,
             ..EntryDocument::default()
         };
-        let file = File {
-            entries: vec![entry.clone().into()],
-        };
+        let file = record! { "entries": [ExportedEntry(&entry)] };
         let yaml = serde_saphyr::to_string(&file).unwrap();
         assert!(
             !yaml.contains("revision") && !yaml.contains("store_svid"),

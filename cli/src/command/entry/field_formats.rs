@@ -4,10 +4,10 @@
 //! text or SPIRE's object form; and fields may be present but empty. Ambiguous input is rejected with a list of the
 //! accepted formats.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use mintmark_cli_common::time_format::parse_unix_time;
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::DurationText;
 use serde::de::{Deserializer, Error as _};
@@ -70,34 +70,11 @@ fn whole_seconds(seconds: f64) -> Result<u32, String> {
 #[serde(transparent)]
 pub struct ExpiryTime(pub i64);
 
-/// The error for a time in an unsupported format.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExpiryTimeError(String);
-
-impl fmt::Display for ExpiryTimeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:?} is not a time: write 2027-01-31, 2027-01-31T18:00:00Z or seconds since 1970",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for ExpiryTimeError {}
-
 impl FromStr for ExpiryTime {
-    type Err = ExpiryTimeError;
+    type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Ok(seconds) = text.parse() {
-            return Ok(Self(seconds));
-        }
-        let parsed: Result<Timestamp, _> = text.parse();
-        let parsed = parsed.or_else(|_| format!("{text}T00:00:00Z").parse());
-        parsed
-            .map(|time| Self(time.unix_secs()))
-            .map_err(|_| ExpiryTimeError(text.to_owned()))
+        parse_unix_time(text).map(Self)
     }
 }
 
@@ -168,12 +145,10 @@ impl FromStr for ExpiryArg {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let time = text.parse().map(Self::At);
-        time.or_else(
-            |error: ExpiryTimeError| match text.parse::<DurationText>() {
-                Ok(duration) => Ok(Self::After(duration.0)),
-                Err(_) => Err(format!("{error}, or 8h")),
-            },
-        )
+        time.or_else(|error: String| match text.parse::<DurationText>() {
+            Ok(duration) => Ok(Self::After(duration.0)),
+            Err(_) => Err(format!("{error}, or 8h")),
+        })
     }
 }
 

@@ -71,11 +71,12 @@ fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
 /// Creates entries. Those from a file get IDs that `entry apply` recognizes later.
 pub async fn create(
     client: &mut EntryClient<Channel>,
-    entries: Vec<types::Entry>,
+    entries: &[EntryDocument],
     origin: Option<EntryOrigin>,
     context: &Context,
-) -> BatchOutcomes {
-    in_batches(entries, async |entries| {
+) -> Result<BatchOutcomes, Failure> {
+    let entries = entries.iter().map(EntryDocument::to_wire);
+    let outcomes = in_batches(entries.collect::<Result<_, _>>()?, async |entries| {
         let asked = wire::BatchCreateEntryRequest {
             entries,
             output_mask: None,
@@ -89,8 +90,8 @@ pub async fn create(
         let response = send_with_approval(context, "create entries", asked, call).await?;
         let results = response.results.into_iter();
         Ok(results.map(|one| (one.status, one.entry)).collect())
-    })
-    .await
+    });
+    Ok(outcomes.await)
 }
 
 /// Updates the fields selected by the mask.

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::record;
 use mintmark_client::approvals::get_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::{print_note, to_one_line};
@@ -71,8 +72,9 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
     );
     words(&request)?;
     let (mut approvals, mut log_key) = (Vec::new(), String::new());
+    let channel = context.args.connect_server(&context.host).await?;
     for approval in &request.approvals {
-        let (proof, verifier) = prove_leaf(approval.leaf_index, context).await?;
+        let (proof, verifier) = prove_leaf(approval.leaf_index, &channel).await?;
         log_key = verifier.to_string();
         approvals.push(ExportedApproval {
             operator: approval.operator.clone(),
@@ -121,15 +123,15 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
         return Err(altered("its text was formatted or edited".to_owned()));
     }
     let verified = exported.verify(vkey).map_err(altered)?;
-    let fields = [
-        ("valid", "yes".to_owned()),
-        ("action", verified.action.join("\n")),
-        ("asked by", exported.requester.clone()),
-        ("approved by", verified.approved_by.join("\n")),
-        ("trust domain", exported.trust_domain.clone()),
-        ("log", verified.log_key.clone()),
-    ];
-    context.output.print_item(&verified, &fields)?;
+    context.output.print_record(&record! {
+        "valid": true => label("valid"), text("yes");
+        "request": exported.request;
+        "action": verified.action => label("action");
+        _: exported.requester => label("asked by");
+        "approved_by": verified.approved_by => label("approved by");
+        _: exported.trust_domain => label("trust domain");
+        "log_key": verified.log_key => label("log");
+    })?;
     if vkey.is_none() {
         print_note(
             "The file itself names the key of the log. Compare it with the one that the cluster's operators tell, or give that \
@@ -139,10 +141,8 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     Ok(())
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 struct VerifiedRequest {
-    valid: bool,
-    request: String,
     action: Vec<String>,
     approved_by: Vec<String>,
     log_key: String,
@@ -199,8 +199,6 @@ impl ExportedRequest {
             return Err("nobody approved it".to_owned());
         }
         Ok(VerifiedRequest {
-            valid: true,
-            request: self.request.clone(),
             action: words,
             approved_by,
             log_key: log_key.to_owned(),

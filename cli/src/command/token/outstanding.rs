@@ -5,7 +5,8 @@
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::join_token::token_id;
-use mintmark_cli_common::output::{TableRow, print_error};
+use mintmark_cli_common::output::{Record, print_error};
+use mintmark_cli_common::record;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
@@ -14,104 +15,67 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_state::join_token_leaf_subject;
-use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
 const ID_PREFIX: &str = "sha256:";
 
-#[derive(Serialize)]
-struct TokenRow {
-    id: String,
-    /// `agent`, `server` or `non-voter`.
-    kind: &'static str,
-    /// `unused`, `used` or `revoked`.
-    state: &'static str,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    spiffe_id: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    created_by: String,
-    created_at: i64,
-    expires_at: i64,
+fn id_of(token: &wire::JoinTokenInfo) -> String {
+    join_token_leaf_subject(&token.token_sha256)
 }
 
-impl From<&wire::JoinTokenInfo> for TokenRow {
-    fn from(token: &wire::JoinTokenInfo) -> Self {
-        let seconds = |millis| Timestamp::from_unix_millis(millis).unix_secs();
-        Self {
-            id: join_token_leaf_subject(&token.token_sha256),
-            kind: match (token.for_server, token.non_voter) {
-                (false, _) => "agent",
-                (true, false) => "server",
-                (true, true) => "non-voter",
-            },
-            state: if token.used { "used" } else { "unused" },
-            spiffe_id: token.node_alias.clone(),
-            created_by: token.created_by.clone(),
-            created_at: seconds(token.created_at_ms),
-            expires_at: seconds(token.expires_at_ms),
-        }
+fn describe(token: &wire::JoinTokenInfo, state: &str) -> Record {
+    let time = |millis| Timestamp::from_unix_millis(millis).floor_to_second();
+    let (created, expires) = (time(token.created_at_ms), time(token.expires_at_ms));
+    let kind = match (token.for_server, token.non_voter) {
+        (false, _) => "agent",
+        (true, false) => "server",
+        (true, true) => "non-voter",
+    };
+    record! {
+        "id": id_of(token) => column("ID"), short_ids;
+        "kind": kind => column("KIND");
+        "state": state => column("STATE");
+        "spiffe_id": token.node_alias => omit_empty, column("NODE ALIAS"), or("-");
+        _: created => wide("CREATED");
+        "created_by": token.created_by => omit_empty, wide("CREATED BY"), or("-");
+        "created_at": created.unix_secs();
+        "expires_at": expires.unix_secs() => column("EXPIRES"), text(expires.to_string());
     }
 }
 
-impl TableRow for TokenRow {
-    fn has_short_ids() -> bool {
-        true
-    }
-
-    fn column_titles(wide: bool) -> Vec<&'static str> {
-        let mut titles = vec!["ID", "KIND", "STATE", "NODE ALIAS", "EXPIRES"];
-        if wide {
-            titles.extend(["CREATED", "CREATED BY"]);
-        }
-        titles
-    }
-
-    fn cells(&self, wide: bool) -> Vec<String> {
-        let time = |seconds| Timestamp::from_unix_secs(seconds).to_string();
-        let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
-        let mut cells = vec![
-            self.id.clone(),
-            self.kind.to_owned(),
-            self.state.to_owned(),
-            or_dash(&self.spiffe_id),
-            time(self.expires_at),
-        ];
-        if wide {
-            cells.extend([time(self.created_at), or_dash(&self.created_by)]);
-        }
-        cells
-    }
-}
-
-async fn fetch_rows(channel: Channel) -> Result<Vec<TokenRow>, Failure> {
+async fn fetch_tokens(channel: Channel) -> Result<Vec<wire::JoinTokenInfo>, Failure> {
     let mut client = ClusterClient::new(channel);
-    let (mut rows, mut page_token) = (Vec::new(), String::new());
+    let (mut tokens, mut page_token) = (Vec::new(), String::new());
     loop {
         let asked = client.list_join_tokens(wire::ListJoinTokensRequest {
             page_size: 0,
             page_token,
         });
         let page = send_request("list the join tokens", asked).await?;
-        rows.extend(page.tokens.iter().map(TokenRow::from));
+        tokens.extend(page.tokens);
         page_token = page.next_page_token;
         if page_token.is_empty() {
-            return Ok(rows);
+            return Ok(tokens);
         }
     }
 }
 
 pub async fn list(channel: Channel, context: &Context) -> Result<(), Failure> {
-    let mut rows = fetch_rows(channel).await?;
-    rows.sort_by_key(|row| row.expires_at);
-    context.output.print_list(&rows, "join tokens")
+    let mut tokens = fetch_tokens(channel).await?;
+    tokens.sort_by_key(|token| token.expires_at_ms / 1_000);
+    let records = tokens
+        .iter()
+        .map(|token| describe(token, if token.used { "used" } else { "unused" }));
+    context.output.print_records(records, "join tokens")
 }
 
 /// Returns the hash that `input` stands for: that of a whole or partial ID, or else of `input` as a token.
-fn resolve(input: &str, known: &[TokenRow]) -> Result<Vec<u8>, Failure> {
+fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failure> {
     let digits = input.strip_prefix(ID_PREFIX).unwrap_or(input);
     let as_token = token_id(input);
-    let ids = known.iter().map(|row| row.id.as_str());
+    let ids: Vec<String> = known.iter().map(id_of).collect();
+    let ids = ids.iter().map(String::as_str);
     let is_meant = |id: &&str| {
         let whole = id.trim_start_matches(ID_PREFIX);
         whole == digits || is_partial_id(digits) && matches_partial_id(whole, digits)
@@ -128,7 +92,7 @@ fn resolve(input: &str, known: &[TokenRow]) -> Result<Vec<u8>, Failure> {
 
 /// Tries every token, so that one that was used or has expired does not leave the others valid.
 pub async fn revoke(channel: Channel, inputs: &[String], context: &Context) -> Result<(), Failure> {
-    let mut known = fetch_rows(channel.clone()).await?;
+    let mut known = fetch_tokens(channel.clone()).await?;
     let mut client = ClusterClient::new(channel);
     let (mut revoked, mut failures) = (Vec::new(), Vec::new());
     for input in inputs {
@@ -145,12 +109,10 @@ pub async fn revoke(channel: Channel, inputs: &[String], context: &Context) -> R
             Err(failure) => failures.push(failure),
         }
     }
-    known.retain(|row| revoked.contains(&row.id));
-    for row in &mut known {
-        row.state = "revoked";
-    }
+    known.retain(|token| revoked.contains(&id_of(token)));
     if !known.is_empty() {
-        context.output.print_list(&known, "revoked tokens")?;
+        let records = known.iter().map(|token| describe(token, "revoked"));
+        context.output.print_records(records, "revoked tokens")?;
     }
     let last = failures.pop();
     for failure in failures {
@@ -169,17 +131,15 @@ mod tests {
     fn a_token_is_named_by_its_id_a_part_of_it_or_its_value() {
         let token = "0197a3c4-5d6e-8001-92ab-1234deadbeef";
         let hash = Sha256::digest(token).to_vec();
-        let rows = [hash.clone(), vec![0xab; 32]].map(|token_sha256| {
-            TokenRow::from(&wire::JoinTokenInfo {
-                token_sha256,
-                ..wire::JoinTokenInfo::default()
-            })
+        let tokens = [hash.clone(), vec![0xab; 32]].map(|token_sha256| wire::JoinTokenInfo {
+            token_sha256,
+            ..wire::JoinTokenInfo::default()
         });
         let digits = hex::encode(&hash);
         let (start, end) = (digits.get(..8).unwrap(), digits.get(56..).unwrap());
         let shortened = format!("sha256:…{end}");
         for input in [token, &token_id(token), &digits, start, end, &shortened] {
-            assert_eq!(resolve(input, &rows).unwrap(), hash, "{input}");
+            assert_eq!(resolve(input, &tokens).unwrap(), hash, "{input}");
         }
         assert_eq!(resolve(token, &[]).unwrap(), hash);
         assert_eq!(resolve(&token_id(token), &[]).unwrap(), hash);

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::{RetryWarnings, wait_until_output_closed};
+use mintmark_cli_common::output::{Record, RetryWarnings, wait_until_output_closed};
+use mintmark_cli_common::record;
 use mintmark_client::connect::{REQUEST_TIMEOUT, with_waiting_notice};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::workload_api::{IdentityChoice, workload_api_failure};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::svid::x509::verify::{Usage, verify_own_x509_svid};
+use mintmark_identity::svid::x509::verify::{Usage, VerifiedX509Svid, verify_own_x509_svid};
 use mintmark_identity::svid::x509::x509_svid::X509Svid;
 use mintmark_svid_files::file_layout::{FileLayout, FileOptions};
 use mintmark_svid_files::file_set;
@@ -23,21 +24,14 @@ use mintmark_workload_api::client::x509::{X509Identity, X509Update};
 use mintmark_workload_api::error::ClientError;
 use mintmark_workload_api::source::Event;
 use rustls_pki_types::CertificateDer;
-use serde::Serialize;
 
-use super::verify::{VerifiedSvidDocument, single_bundle_set, verification_failure};
+use super::verify::{describe_verified, single_bundle_set, verification_failure};
 use super::{print_certificates, workload_client};
 
-/// The output form of a fetched SVID.
-#[derive(Debug, Serialize)]
-struct FetchedSvidDocument {
-    #[serde(flatten)]
-    verified: VerifiedSvidDocument,
-    not_before_unix: i64,
-    not_after_unix: i64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+struct FetchedSvid {
+    verified: VerifiedX509Svid,
+    hint: String,
     federated_with: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     files: Vec<String>,
 }
 
@@ -91,8 +85,8 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
                 };
                 let printed = RefCell::default();
                 let report = |update: &X509Update, paths: &[String]| {
-                    let documents = documents(update, &target.layout, paths, context)?;
-                    stream(documents, &mut printed.borrow_mut(), context)
+                    let svids = verify_selected(update, &target.layout, paths, context)?;
+                    stream(svids, &mut printed.borrow_mut(), context)
                 };
                 let events = x509_source(context)?;
                 let keeper = SvidFileUpdater::new(&target, &report, context);
@@ -107,13 +101,13 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
         .map_err(|e| workload_api_failure(FETCH_OPERATION_NAME, &e))?;
     // Verify before writing anything.
-    let mut documents = documents(&update, &layout, &[], context)?;
+    let mut svids = verify_selected(&update, &layout, &[], context)?;
     if let Some(directory) = &args.write {
         let files = layout.files(&update, context)?;
         let paths = file_set::replace_file_set(layout.location_in(directory), &files, context)?;
-        name_files(&mut documents, &paths);
+        name_files(&mut svids, &paths);
     }
-    print_certificates(&documents, FetchedSvidDocument::fields, context)
+    print_certificates(svids.iter().map(FetchedSvid::describe).collect(), context)
 }
 
 /// Prints each update until the agent returns a permanent error. The source handles reconnection.
@@ -129,8 +123,8 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
                 if let Err(missing) = layout.selected_identities(&update) {
                     complaints.warn_once(&missing, "waiting for it");
                 } else {
-                    let documents = documents(&update, layout, &[], context)?;
-                    stream(documents, &mut printed, context)?;
+                    let svids = verify_selected(&update, layout, &[], context)?;
+                    stream(svids, &mut printed, context)?;
                     complaints.reset();
                 }
             }
@@ -157,18 +151,18 @@ struct PrintedSvid {
 /// Prints only new SVIDs, since the agent resends all of them with each update. Also reports removed identities, whose
 /// files may be reused by others.
 fn stream(
-    documents: Vec<FetchedSvidDocument>,
+    svids: Vec<FetchedSvid>,
     printed: &mut Vec<PrintedSvid>,
     context: &Context,
 ) -> Result<(), Failure> {
     let last = std::mem::take(printed);
-    for document in &documents {
-        let line = document.line();
+    for svid in &svids {
+        let line = svid.line();
         if !last.iter().any(|one| one.line == line) {
-            context.output.stream_item(document, &line)?;
+            context.output.stream_item(&svid.describe(), &line)?;
         }
         printed.push(PrintedSvid {
-            spiffe_id: document.verified.spiffe_id.clone(),
+            spiffe_id: svid.verified.spiffe_id.to_string(),
             line,
         });
     }
@@ -182,31 +176,31 @@ fn stream(
 }
 
 /// Verifies the selected identities and adds their file paths.
-fn documents(
+fn verify_selected(
     update: &X509Update,
     layout: &FileLayout,
     paths: &[String],
     context: &Context,
-) -> Result<Vec<FetchedSvidDocument>, Failure> {
-    let mut documents = Vec::new();
+) -> Result<Vec<FetchedSvid>, Failure> {
+    let mut svids = Vec::new();
     for identity in layout.selected_identities(update)? {
-        let mut document = verified(identity, context)?;
-        document.federated_with = update.federated.keys().map(ToString::to_string).collect();
-        documents.push(document);
+        let mut svid = verified(identity, context)?;
+        svid.federated_with = update.federated.keys().map(ToString::to_string).collect();
+        svids.push(svid);
     }
-    name_files(&mut documents, paths);
-    Ok(documents)
+    name_files(&mut svids, paths);
+    Ok(svids)
 }
 
 /// Assigns paths to identities. Each has three consecutive paths: key, certificate and bundle.
-fn name_files(documents: &mut [FetchedSvidDocument], paths: &[String]) {
-    for (document, files) in documents.iter_mut().zip(paths.chunks(3)) {
-        document.files = files.to_vec();
+fn name_files(svids: &mut [FetchedSvid], paths: &[String]) {
+    for (svid, files) in svids.iter_mut().zip(paths.chunks(3)) {
+        svid.files = files.to_vec();
     }
 }
 
 /// Verifies the SVID as a relying party would, and checks that the agent's metadata, the certificate and the key agree.
-fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvidDocument, Failure> {
+fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvid, Failure> {
     let chain: Vec<CertificateDer<'_>> = identity
         .chain
         .iter()
@@ -236,31 +230,29 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvidDoc
     let owned = chain.into_iter().map(CertificateDer::into_owned).collect();
     X509Svid::new(owned, identity.private_key.clone())
         .map_err(|e| disagree("the SVID cannot be used with its private key").with_cause(&e))?;
-    Ok(FetchedSvidDocument {
-        not_before_unix: svid.validity.not_before.unix_secs(),
-        not_after_unix: svid.validity.not_after.unix_secs(),
-        verified: VerifiedSvidDocument::new(&svid, &identity.hint),
+    Ok(FetchedSvid {
+        verified: svid,
+        hint: identity.hint.clone(),
         federated_with: Vec::new(),
         files: Vec::new(),
     })
 }
 
-impl FetchedSvidDocument {
-    fn fields(&self) -> Vec<(&'static str, String)> {
-        let mut fields = self.verified.fields();
-        if !self.federated_with.is_empty() {
-            fields.push(("federated", self.federated_with.join("\n")));
-        }
-        if !self.files.is_empty() {
-            fields.push(("written", self.files.join("\n")));
-        }
-        fields
+impl FetchedSvid {
+    fn describe(&self) -> Record {
+        describe_verified(&self.verified).and(record! {
+            "hint": self.hint => omit_empty, optional_label("hint");
+            "not_before_unix": self.verified.validity.not_before.unix_secs();
+            "not_after_unix": self.verified.validity.not_after.unix_secs();
+            "federated_with": self.federated_with => omit_empty, optional_label("federated");
+            "files": self.files => omit_empty, optional_label("written");
+        })
     }
 
     fn line(&self) -> String {
         format!(
             "{}  serial {}  until {}  verified",
-            self.verified.spiffe_id, self.verified.serial, self.verified.not_after
+            self.verified.spiffe_id, self.verified.serial, self.verified.validity.not_after
         )
     }
 }

@@ -4,6 +4,8 @@ use std::path::Path;
 
 use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::hybrid::{
     ALT_SIGNATURE_ALGORITHM, ALT_SIGNATURE_VALUE, SUBJECT_ALT_PUBLIC_KEY_INFO,
@@ -12,111 +14,56 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
-use serde::Serialize;
 
 use super::print_certificates;
 
-/// The output form of a certificate.
-#[derive(Debug, Serialize)]
-struct CertificateDocument {
-    position: usize,
-    role: &'static str,
-    uris: Vec<String>,
-    dns_names: Vec<String>,
-    serial: String,
-    not_before: String,
-    not_after: String,
-    authority: bool,
-    subject_key_id: Option<String>,
-    authority_key_id: Option<String>,
-    hybrid: HybridDocument,
-    bytes: usize,
-}
-
-/// The alternative-signature extensions (X.509 (2019)).
-#[derive(Debug, Serialize)]
-struct HybridDocument {
-    alternative_key: bool,
-    alternative_signature: bool,
-    alternative_signature_bytes: usize,
-}
-
 pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
     let chain = read_certificates(file, context)?;
-    let mut documents = Vec::with_capacity(chain.len());
-    for (position, der) in chain.iter().enumerate() {
-        documents.push(document(position, der)?);
-    }
-    print_certificates(&documents, CertificateDocument::fields, context)
+    let records = chain
+        .iter()
+        .enumerate()
+        .map(|(position, der)| describe(position, der));
+    print_certificates(records.collect::<Result<_, _>>()?, context)
 }
 
-fn document(position: usize, der: &CertificateDer<'_>) -> Result<CertificateDocument, Failure> {
+fn describe(position: usize, der: &CertificateDer<'_>) -> Result<Record, Failure> {
     let certificate = parse(position, der)?;
     let content = &certificate.content;
-    let extension = |id| certificate.parts.tbs.extension(id).map(|e| e.value.len());
-    Ok(CertificateDocument {
-        position,
-        role: if content.is_ca() { "authority" } else { "leaf" },
-        uris: content.names.uris.iter().map(ToString::to_string).collect(),
-        dns_names: content
-            .names
-            .dns_names
-            .iter()
-            .map(ToString::to_string)
-            .collect(),
-        serial: content.serial.clone(),
-        not_before: content.validity.not_before.to_string(),
-        not_after: content.validity.not_after.to_string(),
-        authority: content.is_ca(),
-        subject_key_id: content.subject_key_id.as_ref().map(hex::encode),
-        authority_key_id: content.authority_key_id.as_ref().map(hex::encode),
-        hybrid: HybridDocument {
-            alternative_key: extension(SUBJECT_ALT_PUBLIC_KEY_INFO).is_some(),
-            alternative_signature: extension(ALT_SIGNATURE_ALGORITHM).is_some()
-                && extension(ALT_SIGNATURE_VALUE).is_some(),
-            alternative_signature_bytes: extension(ALT_SIGNATURE_VALUE).unwrap_or(0),
-        },
-        bytes: der.len(),
+    let (names, validity) = (&content.names, &content.validity);
+    let role = if content.is_ca() { "authority" } else { "leaf" };
+    let dns_names = Vec::from_iter(names.dns_names.iter().map(ToString::to_string));
+    // Hybrid certificates use the alternative-signature extensions of X.509 (2019).
+    let length = |id| certificate.parts.tbs.extension(id).map(|e| e.value.len());
+    let has_key = length(SUBJECT_ALT_PUBLIC_KEY_INFO).is_some();
+    let is_signed =
+        length(ALT_SIGNATURE_ALGORITHM).is_some() && length(ALT_SIGNATURE_VALUE).is_some();
+    let hybrid = record! {
+        "alternative_key": has_key;
+        "alternative_signature": is_signed;
+        "alternative_signature_bytes": length(ALT_SIGNATURE_VALUE).unwrap_or(0);
+    };
+    let hybrid_text = match (has_key, is_signed) {
+        (true, true) => "post-quantum key and signature (2.5.29.72, 73, 74)",
+        (true, false) => "post-quantum key without a signature",
+        (false, true) => "post-quantum signature (2.5.29.73, 74)",
+        (false, false) => "no",
+    };
+    Ok(record! {
+        "position": position => label("certificate"), text(format!("{position} ({role}, {} bytes)", der.len()));
+        "role": role;
+        "uris": Vec::from_iter(names.uris.iter().map(ToString::to_string)) => label("uri names");
+        "dns_names": dns_names;
+        "serial": content.serial => label("serial");
+        "not_before": validity.not_before;
+        "not_after": validity.not_after;
+        _: format!("{} to {}", validity.not_before, validity.not_after) => label("valid");
+        "authority": content.is_ca();
+        "subject_key_id": content.subject_key_id.as_ref().map(hex::encode) => label("subject key");
+        "authority_key_id": content.authority_key_id.as_ref().map(hex::encode) => label("authority key");
+        "hybrid": hybrid => label("hybrid"), text(hybrid_text);
+        "bytes": der.len();
+        _: dns_names => optional_label("dns names");
     })
-}
-
-impl CertificateDocument {
-    fn fields(&self) -> Vec<(&'static str, String)> {
-        let hybrid = match (
-            self.hybrid.alternative_key,
-            self.hybrid.alternative_signature,
-        ) {
-            (true, true) => "post-quantum key and signature (2.5.29.72, 73, 74)",
-            (true, false) => "post-quantum key without a signature",
-            (false, true) => "post-quantum signature (2.5.29.73, 74)",
-            (false, false) => "no",
-        };
-        let mut fields = vec![
-            (
-                "certificate",
-                format!("{} ({}, {} bytes)", self.position, self.role, self.bytes),
-            ),
-            ("uri names", self.uris.join("\n")),
-            ("serial", self.serial.clone()),
-            (
-                "valid",
-                format!("{} to {}", self.not_before, self.not_after),
-            ),
-            (
-                "subject key",
-                self.subject_key_id.clone().unwrap_or_default(),
-            ),
-            (
-                "authority key",
-                self.authority_key_id.clone().unwrap_or_default(),
-            ),
-            ("hybrid", hybrid.to_owned()),
-        ];
-        if !self.dns_names.is_empty() {
-            fields.push(("dns names", self.dns_names.join("\n")));
-        }
-        fields
-    }
 }
 
 /// Returns the trust domain in the leaf certificate, which selects the bundle for verification.

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mintmark_cli_common::bundle;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
+use mintmark_cli_common::{bundle, record};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -16,21 +16,11 @@ use mintmark_identity::pem;
 use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, SanType};
-use serde::Serialize;
 
 use crate::command::entry::lifetimes;
 
 /// How much shorter than requested a TTL may be without a warning, to allow for request latency.
 const TTL_TOLERANCE: Duration = Duration::from_secs(60);
-
-#[derive(Debug, Serialize)]
-struct MintedDocument {
-    spiffe_id: String,
-    expires_at: i64,
-    certificate_pem: String,
-    private_key_pem: String,
-    bundle_pem: String,
-}
 
 pub async fn run(
     id: &str,
@@ -78,30 +68,40 @@ pub async fn run(
         }
     }
     let bundle = bundle::fetch_bundle(channel).await?;
-    let minted = MintedDocument {
-        spiffe_id: id.to_owned(),
-        expires_at: svid.expires_at,
-        certificate_pem: pem::encode_certificates(&svid.cert_chain),
-        private_key_pem: pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8),
-        bundle_pem: bundle::to_pem(&bundle),
-    };
-    match output_dir {
-        Some(directory) => write_files(directory, &minted, context),
-        None => {
-            if context.output.is_machine_readable() {
-                return context.output.print_structured(&minted);
-            }
-            // Start each PEM block on its own line, so that other tools find it and skip the rest.
-            context.output.print_raw(&format!(
-                "spiffe id  {}\nuntil      {}\n\nsvid\n{}\nkey\n{}\nbundle\n{}",
-                minted.spiffe_id,
-                Timestamp::from_unix_secs(minted.expires_at),
-                minted.certificate_pem,
-                minted.private_key_pem,
-                minted.bundle_pem,
-            ))
+    let chain = pem::encode_certificates(&svid.cert_chain);
+    let key = pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8);
+    let bundle = bundle::to_pem(&bundle);
+    if let Some(directory) = output_dir {
+        context.make_directory(directory, 0o700)?;
+        let mut files = Vec::new();
+        for (name, text, mode) in [
+            ("svid.key", &key, 0o600),
+            ("svid.pem", &chain, 0o644),
+            ("bundle.pem", &bundle, 0o644),
+        ] {
+            let path = directory.join(name);
+            context.write(&path, text, mode)?;
+            files.push(path.display().to_string());
         }
+        return context.output.print_record(&record! {
+            "spiffe_id": id => label("spiffe id");
+            "files": files => label("written");
+        });
     }
+    if context.output.is_machine_readable() {
+        return context.output.print_record(&record! {
+            "spiffe_id": id;
+            "expires_at": svid.expires_at;
+            "certificate_pem": chain;
+            "private_key_pem": key;
+            "bundle_pem": bundle;
+        });
+    }
+    // Start each PEM block on its own line, so that other tools find it and skip the rest.
+    let until = Timestamp::from_unix_secs(svid.expires_at);
+    context.output.print_raw(&format!(
+        "spiffe id  {id}\nuntil      {until}\n\nsvid\n{chain}\nkey\n{key}\nbundle\n{bundle}"
+    ))
 }
 
 fn signing_request(
@@ -116,38 +116,4 @@ fn signing_request(
         .subject_alt_names
         .insert(0, SanType::URI(id.try_into()?));
     Ok(params.serialize_request(&key)?.der().to_vec())
-}
-
-fn write_files(
-    directory: &Path,
-    minted: &MintedDocument,
-    context: &Context,
-) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Written {
-        spiffe_id: String,
-        files: Vec<String>,
-    }
-    context.make_directory(directory, 0o700)?;
-    let mut files = Vec::new();
-    for (name, text, mode) in [
-        ("svid.key", &minted.private_key_pem, 0o600),
-        ("svid.pem", &minted.certificate_pem, 0o644),
-        ("bundle.pem", &minted.bundle_pem, 0o644),
-    ] {
-        let path = directory.join(name);
-        context.write(&path, text, mode)?;
-        files.push(path.display().to_string());
-    }
-    let fields = [
-        ("spiffe id", minted.spiffe_id.clone()),
-        ("written", files.join("\n")),
-    ];
-    context.output.print_item(
-        &Written {
-            spiffe_id: minted.spiffe_id.clone(),
-            files,
-        },
-        &fields,
-    )
 }

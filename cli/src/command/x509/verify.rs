@@ -4,6 +4,8 @@ use std::path::Path;
 
 use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::svid::x509::verify::{
@@ -11,71 +13,26 @@ use mintmark_identity::svid::x509::verify::{
 };
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
-use serde::Serialize;
 
 use super::inspect;
 
-/// The output form of a verified SVID.
-#[derive(Debug, Serialize)]
-pub struct VerifiedSvidDocument {
-    /// Always true, since a verification failure is an error.
-    pub verified: bool,
-    pub spiffe_id: String,
-    /// Serial number in hexadecimal.
-    pub serial: String,
-    /// Start of the validity period, in RFC 3339 format.
-    pub not_before: String,
-    /// End of the validity period, in RFC 3339 format.
-    pub not_after: String,
-    /// ID of the signing authority.
-    pub authority_id: String,
-    /// The signatures that were verified.
-    pub signatures: Vec<&'static str>,
-    /// The entry's hint.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub hint: String,
-}
-
-impl VerifiedSvidDocument {
-    pub fn new(svid: &VerifiedX509Svid, hint: &str) -> Self {
-        let mut signatures = vec!["native"];
-        if svid.hybrid {
-            signatures.push("ML-DSA-65");
-        }
-        Self {
-            verified: true,
-            spiffe_id: svid.spiffe_id.to_string(),
-            serial: svid.serial.clone(),
-            not_before: svid.validity.not_before.to_string(),
-            not_after: svid.validity.not_after.to_string(),
-            authority_id: svid.authority_id.clone(),
-            signatures,
-            hint: hint.to_owned(),
-        }
-    }
-
-    /// Returns the labelled fields for human-readable output.
-    pub fn fields(&self) -> Vec<(&'static str, String)> {
-        let mut fields = vec![
-            ("spiffe id", self.spiffe_id.clone()),
-            ("serial", self.serial.clone()),
-            (
-                "valid",
-                format!("{} to {}", self.not_before, self.not_after),
-            ),
-            ("authority", self.authority_id.clone()),
-            (
-                "verified",
-                match self.signatures.len() {
-                    1 => "chain, SPIFFE rules, signature".to_owned(),
-                    _ => "chain, SPIFFE rules, signature, post-quantum signature".to_owned(),
-                },
-            ),
-        ];
-        if !self.hint.is_empty() {
-            fields.push(("hint", self.hint.clone()));
-        }
-        fields
+pub fn describe_verified(svid: &VerifiedX509Svid) -> Record {
+    let mut signatures = vec!["native"];
+    signatures.extend(svid.hybrid.then_some("ML-DSA-65"));
+    let hybrid = if svid.hybrid {
+        ", post-quantum signature"
+    } else {
+        ""
+    };
+    record! {
+        "verified": true;
+        "spiffe_id": svid.spiffe_id => label("spiffe id");
+        "serial": svid.serial => label("serial");
+        "not_before": svid.validity.not_before;
+        "not_after": svid.validity.not_after;
+        _: format!("{} to {}", svid.validity.not_before, svid.validity.not_after) => label("valid");
+        "authority_id": svid.authority_id => label("authority");
+        "signatures": signatures => label("verified"), text(format!("chain, SPIFFE rules, signature{hybrid}"));
     }
 }
 
@@ -99,8 +56,7 @@ pub fn run(
         )
         .with_reason("its authority is not hybrid"));
     }
-    let document = VerifiedSvidDocument::new(&svid, "");
-    context.output.print_item(&document, &document.fields())
+    context.output.print_record(&describe_verified(&svid))
 }
 
 /// Builds a bundle set that contains a single trust domain.

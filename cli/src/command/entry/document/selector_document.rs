@@ -2,6 +2,7 @@
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
+use mintmark_proto::spire::types;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,10 @@ impl std::fmt::Display for SelectorDocument {
 }
 
 impl SelectorDocument {
+    pub fn to_wire(&self) -> Result<types::Selector, Failure> {
+        Ok((&self.parse()?).into())
+    }
+
     pub fn parse(&self) -> Result<Selector, Failure> {
         let parsed = match self {
             Self::Text(text) => text.parse::<Selector>(),

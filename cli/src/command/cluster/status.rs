@@ -1,0 +1,225 @@
+//! The output of `mintmark cluster status`.
+
+use mintmark_cli_common::output::Record;
+use mintmark_cli_common::record;
+use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
+use mintmark_client::upgrade::UpgradeProgress;
+use mintmark_doctor::cluster_probe::{CommitOutcome, ReplicationFigures};
+use mintmark_proto::mintmark::cluster::v1 as wire;
+
+use super::settings;
+
+pub fn describe(status: &wire::Status) -> Record {
+    let commit = CommitOutcome::from_status(status);
+    let settings = status.settings.clone().unwrap_or_default();
+    let held_since = status
+        .hold
+        .as_ref()
+        .map(|hold| format_unix_millis(hold.since_ms));
+    let (audit_root, pin) = (
+        hex::encode(&status.audit_root),
+        hex::encode(&status.trust_domain_key_pin),
+    );
+    let other_parts = status.other_parts.iter().map(|part| {
+        record! { "name": part.name; "api_address": part.api_address; "epoch": part.epoch }
+    });
+    let members = status.members.iter();
+    let replication = members.clone().map(|one| {
+        let figures = ReplicationFigures::of(one, status.leader);
+        format!("{} {}: {figures}", one.node_id, one.name)
+    });
+    record! {
+        "trust_domain": status.trust_domain => label("trust domain");
+        "cluster_id": hex::encode(&status.cluster_id);
+        "epoch": status.epoch;
+        "node_id": status.node_id => label("answered by"), text(format!("node {} ({})", status.node_id, status.role));
+        "role": status.role;
+        "leader": status.leader;
+        "term": status.term => label("term");
+        "last_log_index": status.last_log_index;
+        "applied_index": status.applied_index;
+        _: format!("last {}, applied {}", status.last_log_index, status.applied_index) => label("log");
+        "sealed": status.sealed => label("vault"), text(vault_line(status));
+        "clock": status.clock => label("clock"), text(clock_line(status));
+        "clock_offset_ms": status.clock_offset_ms;
+        "cluster_time_ahead_ms": status.cluster_time_ahead_ms;
+        "differing_members": status.differing_members;
+        _: settings::config_lines(&settings) => label("settings");
+        "bundle_sequence": status.bundle_sequence => label("bundle"), text(format!("sequence {}", status.bundle_sequence));
+        "audit_size": status.audit_size;
+        "audit_root": audit_root => label("audit log"), text(format!("{} leaves, root {audit_root}", status.audit_size));
+        "trust_domain_key_pin": pin => label("join pin");
+        _: Vec::from_iter(members.clone().map(|one| member_line(one, status.leader, &commit))) => label("members");
+        _: Vec::from_iter(replication) => label("replication");
+        _: commit.to_string() => label("commit");
+        "version": status.version => label("version");
+        "started_at": format_unix_millis(status.started_at_ms) => label("started");
+        "pq": settings::pq_name(&settings);
+        "settings": settings::describe(&settings);
+        "format": status.format;
+        "understood_format": status.understood_format;
+        "held_since": held_since => optional;
+        "backed_up_at": format_optional_unix_millis(status.backed_up_at_ms) => optional;
+        "backup_problem": status.backup_problem => omit_empty, label("backup"), text(backup_line(status));
+        "other_parts": Vec::from_iter(other_parts) => omit_empty;
+        "data_key_version": status.data_key_version;
+        "data_key_outdated": status.data_key_outdated;
+        "trust_domain_key_outdated": status.trust_domain_key_outdated;
+        "trust_domain_key_waits_for": status.trust_domain_key_waits_for;
+        "outdated_pins": status.outdated_pins;
+        "commit": commit;
+        "members": Vec::from_iter(members.map(|one| describe_member(one, status.leader)));
+        _: split_line(status) => optional_label("split");
+        _: held_since.as_deref().map(hold_line) => optional_label("issuing");
+        _: trust_domain_key_line(status) => optional_label("trust-domain key");
+        _: upgrade_line(status) => optional_label("upgrade");
+    }
+}
+
+fn describe_member(member: &wire::Member, leader: u64) -> Record {
+    record! {
+        "node_id": member.node_id;
+        "name": member.name;
+        "peer_address": member.peer_address;
+        "api_address": member.api_address;
+        "voter": member.voter;
+        "non_voter": member.non_voter;
+        "issuing": member.issuing;
+        "leaving": member.leaving;
+        "silent": member.silent;
+        "problems": problems(member);
+        "understood_format": member.understood_format;
+        _: ReplicationFigures::of(member, leader) => flatten;
+    }
+}
+
+fn backup_line(status: &wire::Status) -> String {
+    let last = format_optional_unix_millis(status.backed_up_at_ms);
+    let last = last.unwrap_or_else(|| "none yet".to_owned());
+    match status.backup_problem.as_str() {
+        "" => last,
+        problem => format!("{last}; the last attempt failed: {problem}"),
+    }
+}
+
+fn hold_line(since: &str) -> String {
+    format!(
+        "nothing since {since}: agents remember a later state than the servers have. If an older copy of the servers' \
+         data was restored on purpose, run `mintmark cluster confirm-restore --audit FILE`"
+    )
+}
+
+/// Describes a server's problems. The last report of an unreachable server is ignored, since it may be outdated.
+fn problems(member: &wire::Member) -> Vec<&'static str> {
+    if member.silent {
+        return vec!["does not answer"];
+    }
+    let health = member.health.clone().unwrap_or_default();
+    let problems = [
+        (health.sealed, "sealed"),
+        (health.clock == "skewed", "its clock is wrong"),
+        (health.stale, "out of contact with the quorum"),
+    ];
+    let present = problems.into_iter().filter(|(is_so, _)| *is_so);
+    present.map(|(_, words)| words).collect()
+}
+
+fn member_line(member: &wire::Member, leader: u64, commit: &CommitOutcome) -> String {
+    let mut flags = vec![match (member.voter, member.non_voter) {
+        (true, _) => "voter",
+        (false, true) => "non-voter",
+        (false, false) => "learner",
+    }];
+    let can_commit = matches!(commit, CommitOutcome::Committed { .. });
+    flags.extend((member.issuing && can_commit).then_some("issuing"));
+    flags.extend((member.node_id == leader).then_some("leader"));
+    flags.extend(member.leaving.then_some("leaving"));
+    flags.extend(problems(member));
+    let (id, name, address) = (member.node_id, &member.name, &member.api_address);
+    format!("{id} {name} at {address} ({})", flags.join(", "))
+}
+
+fn vault_line(status: &wire::Status) -> String {
+    let is_open = if status.sealed {
+        "sealed: this server does not issue"
+    } else {
+        "open"
+    };
+    if status.data_key_outdated {
+        // The key is not replaced until an upgrade is finished.
+        return format!(
+            "{is_open}; a server that was removed has had its data key, which is to be replaced"
+        );
+    }
+    is_open.to_owned()
+}
+
+/// Returns a line only while the trust-domain key is being replaced.
+fn trust_domain_key_line(status: &wire::Status) -> Option<String> {
+    status.trust_domain_key_outdated.then(|| {
+        let waits_for = &status.trust_domain_key_waits_for;
+        if waits_for.is_empty() {
+            return "is being replaced".to_owned();
+        }
+        format!(
+            "is being replaced, as soon as these servers answer: {}",
+            waits_for.join(", ")
+        )
+    })
+}
+
+/// Returns a line only while the cluster is split.
+fn split_line(status: &wire::Status) -> Option<String> {
+    let part = status.other_parts.first()?;
+    let wire::OtherPart {
+        name, api_address, ..
+    } = part;
+    let what = if part.epoch > status.epoch {
+        "has gone on without this server, so this one has to be stopped"
+    } else {
+        "runs although this cluster went on without it, so that one has to be stopped"
+    };
+    Some(format!(
+        "{name} at {api_address} {what}: see `mintmark doctor`"
+    ))
+}
+
+/// Returns a line only during an upgrade.
+fn upgrade_line(status: &wire::Status) -> Option<String> {
+    match UpgradeProgress::from_status(status) {
+        UpgradeProgress::Finished => None,
+        UpgradeProgress::ReadyForFormatVersion(format) => Some(format!(
+            "every server can read format {format}; the cluster changes to it from {} within a day, or now with `mintmark \
+             cluster finish-upgrade`",
+            status.format
+        )),
+        UpgradeProgress::WaitingForServers(servers) => Some(format!(
+            "waits for {}: upgrade them, and start those that are down",
+            servers.join(", ")
+        )),
+    }
+}
+
+/// Describes the clock, and whether it or the cluster's time blocks issuance.
+fn clock_line(status: &wire::Status) -> String {
+    let mut line = format!(
+        "{}, {} ms from the voters' median",
+        status.clock, status.clock_offset_ms
+    );
+    if status.clock == "skewed" {
+        line.push_str("; this server neither leads nor issues");
+    }
+    if status.cluster_time_ahead_ms > 5_000 {
+        let seconds = status.cluster_time_ahead_ms / 1_000;
+        line.push_str(&format!(
+            "; the cluster's time is {seconds} s ahead, and no server issues until the clocks have caught up"
+        ));
+    }
+    if status.differing_members > 0 {
+        line.push_str(&format!(
+            "; the state of {} members differs from this one's",
+            status.differing_members
+        ));
+    }
+    line
+}
