@@ -59,6 +59,7 @@ key=$(printf '%s' "$key" | tr -d '\r' | sed -n 's/.*\(RW[A-Za-z0-9+/]\{54\}\).*/
 case $(uname -s)-$(uname -m) in
   Linux-x86_64) architecture=x86_64 ;;
   Linux-aarch64 | Linux-arm64) architecture=aarch64 ;;
+  Darwin-*) stop 'this script installs the program for Linux.' 'For the client on macOS, see docs/guides/client.md in the sources' ;;
   *) stop "there is no program for $(uname -s) on $(uname -m): build it from the sources" ;;
 esac
 has minisign || openssl_can_check ||
