@@ -109,7 +109,7 @@ impl DuplicateNodeName {
             .map(evict)
             .collect();
         format!(
-            "evict all but one: {}. An evicted machine that is still needed joins again, with a token for a new name: \
+            "evict all but one: {}. An evicted node that is still needed joins again, with a token for a new name: \
              `mintmark token generate --spiffe-id ID`",
             evict.join(" or ")
         )

@@ -128,7 +128,7 @@ async fn scoped(
         limit,
     };
     let answer = consistency
-        .send_request("list what expires", asked, |asked| {
+        .send_request("list the expirations", asked, |asked| {
             client.list_expiring(asked)
         })
         .await?;
@@ -145,9 +145,9 @@ fn from_wire(item: wire::Expiring) -> ExpiringItem {
         "entry" => ("entry", "its processes lose the identity"),
         "agent" => (
             "agent",
-            "its programs get no new SVIDs: it has not renewed its own. Does it run?",
+            "its workloads get no new SVIDs: it has not renewed its own. Is it running?",
         ),
-        "join-token" => ("join token", "no machine can join with it"),
+        "join-token" => ("join token", "no node can join with it"),
         _ => ("other", ""),
     };
     ExpiringItem::new(kind, name, item.id, end, then)
@@ -177,7 +177,7 @@ async fn authorities(
         if left < life / OVERDUE_LIFETIME_DIVISOR {
             let end = Timestamp::from_unix_millis(authority.not_after_ms);
             let then =
-                "nothing is issued any more: `mintmark doctor` says what keeps its successor";
+                "nothing is issued any more: `mintmark doctor` shows what blocks its successor";
             let id = authority.id.clone();
             found.push(ExpiringItem::new("authority", id.clone(), id, end, then));
         }
@@ -185,7 +185,7 @@ async fn authorities(
         let above = above.filter_map(|der| CaCertificate::parse(der).ok());
         // The chain is valid only until its first certificate expires.
         if let Some(first) = above.min_by_key(|one| one.validity().not_after) {
-            let then = "nobody believes SVIDs below it: replace it and its files before";
+            let then = "SVIDs under it are no longer trusted: replace it and its files before";
             let end = first.validity().not_after;
             let name = format!("above {}", authority.id);
             found.push(ExpiringItem::new(
@@ -213,7 +213,7 @@ async fn grants(
             (grant.until, "the role ends"),
             (
                 grant.review_by,
-                "the role ends, unless somebody creates the grant again",
+                "the role ends, unless the grant is confirmed",
             ),
         ];
         let ends = ends

@@ -132,7 +132,7 @@ async fn ask_agent(
         target: Some(target),
     };
     send_request(
-        "ask the agent",
+        "query the agent",
         AgentAdminClient::new(channel).explain(asked),
     )
     .await
@@ -144,7 +144,7 @@ async fn ask_server(
 ) -> Result<cluster::ExplainEntriesResponse, Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     send_request(
-        "ask the server",
+        "query the server",
         ClusterClient::new(channel).explain_entries(asked),
     )
     .await

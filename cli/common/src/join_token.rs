@@ -62,7 +62,7 @@ fn only_word(text: &str) -> Result<String, Failure> {
     match (words.next(), words.next()) {
         (Some(token), None) if token.len() <= LENGTH_MAX => Ok(token.to_owned()),
         (None, _) => Err(missing("the token is empty")),
-        _ => Err(missing("this is more than a token")),
+        _ => Err(missing("the input contains more than a token")),
     }
 }
 

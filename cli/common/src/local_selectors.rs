@@ -55,7 +55,7 @@ fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
         Err(_) => return None,
     };
     if real.is_dir() {
-        return Some(format!("{text} is a folder"));
+        return Some(format!("{text} is a directory"));
     }
     if let Some(interpreter) = interpreter(&real, disk) {
         return Some(format!(
@@ -154,7 +154,7 @@ mod tests {
             ),
             (
                 format!("unix:path:{}", root.display()),
-                "is a folder".to_owned(),
+                "is a directory".to_owned(),
             ),
             (
                 "unix:user:ghost-of-nobody".to_owned(),

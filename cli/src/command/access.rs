@@ -31,7 +31,7 @@ Examples:
   mintmark access review --within 90d
   mintmark access review --all -o json
 
-A grant with a review date lapses then, unless somebody confirms it.")]
+A grant with a review date lapses then, unless it is confirmed.")]
     Review(ReviewArgs),
     /// Confirm grants, keeping them valid until their next review.
     #[command(after_help = "\
@@ -130,7 +130,7 @@ async fn confirm(args: &ConfirmArgs, context: &Context) -> Result<(), Failure> {
         let confirmed = send_with_approval(context, "confirm the grant", asked, call).await;
         let confirmed = confirmed.map_err(|failure| match failure.exit() {
             Exit::NotFound => {
-                failure.with_next_step("see what there is with `mintmark access review --all`")
+                failure.with_next_step("list the grants with `mintmark access review --all`")
             }
             _ => failure,
         })?;

@@ -89,7 +89,7 @@ Examples:
     },
     /// Remove agents whose SVIDs expired long ago.
     #[command(after_help = "\
-An agent that was switched off comes back by itself within 30 days. Once it is removed, it needs a new join token.
+An agent that was switched off rejoins automatically within 30 days. Once it is removed, it needs a new join token.
 Banned agents stay, and so do their bans.
 
 Examples:
@@ -226,7 +226,7 @@ fn warn_about_duplicate_names(agents: &[AttestedAgent]) {
     for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
         let (what, fix) = (shared.problem_description(), shared.fix());
         print_note(&format!(
-            "\nwarning: {what}, and all of them get the identities of the entries below this name\nnext: {fix}"
+            "\nwarning: {what}, and all of them get the identities of the entries under this name\nnext: {fix}"
         ));
     }
 }

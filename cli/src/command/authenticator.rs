@@ -33,7 +33,7 @@ pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub enum AuthenticatorCommand {
     /// Register an authenticator for approvals, using your browser.
     #[command(after_help = "\
-An authenticator is a security key, a phone or a computer that asks for a PIN, a finger or a face. If approvals are on, somebody
+An authenticator is a security key, a phone or a computer that verifies a PIN or biometrics. If approvals are on, someone
 else has to approve this.
 
 If the browser runs on another machine, forward a port: `ssh -L 8400:127.0.0.1:8400 HOST`, then add --callback-port 8400.
@@ -130,11 +130,11 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     };
     let answer = tokio::time::timeout(BROWSER_TIMEOUT, callback.wait_for_code()).await;
     let answer =
-        answer.map_err(|_| nothing_came("the browser did not come back within 10 minutes"))?;
+        answer.map_err(|_| nothing_came("the browser did not respond within 10 minutes"))?;
     let answer = answer.map_err(|refusal| nothing_came(&refusal.to_string()))?;
     let authenticator = parse_answer(args.name, &answer);
-    let authenticator = authenticator
-        .ok_or_else(|| nothing_came("what the browser brought back cannot be read"))?;
+    let authenticator =
+        authenticator.ok_or_else(|| nothing_came("the browser returned an invalid response"))?;
     let mut added = send_authenticator(&authenticator, context).await;
     let code = code::SIGN_IN_TOO_OLD.to_string();
     if added
@@ -165,7 +165,7 @@ async fn send_authenticator(
 async fn approval_page(context: &Context) -> Result<String, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_rule(wire::GetRuleRequest {});
-    let page = send_request("ask where authenticators are added", asked)
+    let page = send_request("get the URL of the approval page", asked)
         .await?
         .page;
     match page.is_empty() {
@@ -178,7 +178,7 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
 pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no page where authenticators sign";
     Failure::new("MM-3720", Exit::NotFound, what).with_next_step(
-        "an admin says where it is: `mintmark governance approvals --page https://approvals.example.org`",
+        "an admin sets its URL: `mintmark governance approvals --page https://approvals.example.org`",
     )
 }
 

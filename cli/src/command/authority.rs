@@ -37,12 +37,12 @@ pub enum AuthorityCommand {
     /// Rotate the authorities and reissue the SVIDs they signed, without downtime.
     #[command(after_help = "\
 The cluster prepares new authorities, activates them when every agent knows them, and taints the old
-ones, so that agents replace what those signed. It revokes the old X.509 authority once no agent has an
+ones, so that agents renew the SVIDs they signed. It revokes the old X.509 authority once no agent has an
 SVID that it signed. That takes less than a minute if all agents are connected. The old JWT authority
 leaves when the last token that it signed has expired. If federation partners poll the bundle endpoint,
 the new authorities first wait until partners have fetched them, 15 minutes by default.
 
-The cluster does this by itself, so you can stop the command at any time. Repeat it to see how far the
+The cluster does this automatically, so you can stop the command at any time. Repeat it to see how far the
 rotation has got. SVIDs that you minted yourself are not replaced.
 
 Examples:
@@ -74,7 +74,7 @@ Only a tainted authority can be revoked, and only after another has taken its pl
 the trust bundle, so a workload that still has an old SVID is rejected until its agent has fetched a new
 one.
 
-Below an upstream authority, workloads trust the upstream root. They still accept what the revoked
+Under an upstream authority, workloads trust the upstream root. They still accept what the revoked
 authority signed, and whatever its key signs, until its certificate expires. To end that sooner, replace
 the root.
 
@@ -231,7 +231,7 @@ fn show(
     context: &Context,
 ) -> Result<(), Failure> {
     let authority = authority
-        .ok_or_else(|| invalid_response_error("the server's answer names no authority"))?;
+        .ok_or_else(|| invalid_response_error("the server's response has no authority"))?;
     let record = describe(&authority).and_lines([("next", next(&authority))]);
     context.output.print_record(&record)
 }
@@ -263,7 +263,7 @@ fn after_revoke(authority: &state::Authority) -> String {
         let end = Timestamp::from_unix_millis(authority.not_after_ms);
         return format!(
             "servers, agents and contexts do not accept what it signed any more. Workloads do until {end}, because\n\
-             they trust the root above it. If somebody may have its key, replace the root"
+             they trust its upstream root. If its key may be compromised, replace the root"
         );
     }
     "it is gone from the trust bundle, and its key from the vault. Agents that reach a server get the new\n\

@@ -26,22 +26,22 @@ use super::authority;
 /// Commands about the cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Test a commit, and show the members of the cluster and the state of the server that answers.
+    /// Test a commit, and show the members of the cluster and the state of the responding server.
     #[command(
         after_help = "Examples:\n  mintmark cluster status\n  mintmark cluster status -o json"
     )]
     Status,
-    /// Remove a server for good, whether it is running or lost.
+    /// Remove a server permanently, whether it is running or lost.
     #[command(after_help = "\
-A running server stops by itself, and its data cannot be used again. The cluster replaces its
+A running server stops automatically, and its data cannot be used again. The cluster replaces its
 authorities and the data key of its vault, because the removed server may still have them. To replace
 a server that still runs, let the new one join first: `mintmark token server`.
 
-If somebody broke into the server, add --compromised. Then the key by which servers recognise each other is
+If the server was compromised, add --compromised. Then the trust-domain key, which authenticates servers, is
 replaced as well. You can also do that later, when the server has left. See docs/runbooks/compromise.md.
 
 Do not remove a server that is only down: start it again. The command is refused if the cluster would stop without the
-server, because too few of the others answer.
+server, because too few of the others are reachable.
 
 Examples:
   mintmark cluster status
@@ -59,12 +59,12 @@ Example:
     FinishUpgrade,
     /// Resume issuing after the servers' data was restored from an older copy.
     #[command(after_help = "\
-When agents show certificates that the servers do not remember, the servers stop issuing, and say so in
+When agents show certificates that the servers do not remember, the servers stop issuing, and report it in
 `mintmark cluster status`. If you restored an older copy of their data on purpose, confirm it. Agents then return by
 themselves.
 
-What was banned, deleted or revoked after the copy is forgotten, unless you name a copy of the audit log. --dry-run shows
-what it has.
+Bans, deletions and revocations made after the copy are lost, unless you name a copy of the audit log. --dry-run shows
+those that it contains.
 
 Examples:
   mintmark cluster confirm-restore --audit /var/log/mintmark/audit.jsonl
@@ -74,7 +74,7 @@ Examples:
     /// Resume issuing after the servers' data was restored from an older copy.
     #[cfg(not(feature = "daemons"))]
     ConfirmRestore(crate::without_daemons::DaemonCommand),
-    /// Make this server the only one of its cluster, after most of the others were lost for good.
+    /// Make this server the only one of its cluster, after most of the others were permanently lost.
     #[command(after_help = "\
 Run this on the remaining server, while it is stopped. Changes that only the lost servers had are gone. Start the
 server afterwards, and let new ones join with `mintmark token server`.
@@ -83,10 +83,10 @@ Example:
   mintmark cluster recover --config /etc/mintmark/server.toml --accept-lost-denials")]
     #[cfg(feature = "daemons")]
     Recover(recover::RecoverArgs),
-    /// Make this server the only one of its cluster, after most of the others were lost for good.
+    /// Make this server the only one of its cluster, after most of the others were permanently lost.
     #[cfg(not(feature = "daemons"))]
     Recover(crate::without_daemons::DaemonCommand),
-    /// Show the settings that hold for the whole cluster, and change those that you name.
+    /// Show or change the cluster-wide settings.
     #[command(after_help = "\
 The first server's file decided the settings when it created the cluster. Since then only this command changes them.
 
@@ -95,9 +95,9 @@ Examples:
   mintmark cluster settings --ttl-x509-svid 30m --ttl-agent-svid 30m
   mintmark cluster settings --pq hybrid")]
     Settings(SettingsArgs),
-    /// Show who cosigns the audit log, and change it.
+    /// Show or change the witnesses that cosign the audit log.
     #[command(after_help = "\
-A witness is somebody else who confirms that the audit log only grows, and that everybody sees the same one. A partner can run
+A witness is a third party that confirms that the audit log is append-only, and that all readers see the same log. A partner can run
 one with the command `witness`. The file for --policy has the syntax of C2SP tlog-policy:
 
   witness partner partner.example/witness+1a2b3c4d+BA… https://witness.partner.example

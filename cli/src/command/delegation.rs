@@ -21,7 +21,7 @@ pub enum DelegationCommand {
     /// Allow a workload to obtain tokens to act on your behalf.
     #[command(after_help = "\
 This ends with your session: when you sign out, sign in again, or after twelve hours. You need the role tenant, developer or
-admin for the program.
+admin for the workload.
 
 Example:
   mintmark delegation create spiffe://example.org/assistant --audience https://mail.example.org --until 2h")]

@@ -81,7 +81,7 @@ Examples:
     #[command(after_help = "\
 --selector replaces all selectors that the entry has: repeat the flag for each one that it needs.
 
-If a file has the `revision` of an entry, and somebody has changed the entry since, it stays as it is (exit code 6).
+If a file has the `revision` of an entry, and the entry has changed since, it is not updated (exit code 6).
 
 Examples:
   mintmark entry update 6f1c… --x509-svid-ttl 5m
@@ -97,10 +97,10 @@ Examples:
 
 An entry is found by its `id`, else by its SPIFFE ID, parent and selectors together. If you change the selectors in a
 file, the entry that was created from it changes: processes that no longer match lose the identity. If you change the
-parent, a new entry is created. The old one stays, and the command lists it, as it does with entries that somebody else
+parent, a new entry is created. The old one stays, and the command lists it, as it does with entries that another user
 created for the same SPIFFE ID and the same parent or selectors.
 
-If a file has the `revision` of an entry, and somebody has changed the entry since, nothing is applied (exit code 6).")]
+If a file has the `revision` of an entry, and the entry has changed since, nothing is applied (exit code 6).")]
     Apply(apply::ApplyArgs),
     /// Show the differences between files and the cluster's entries.
     #[command(after_help = "\
@@ -439,7 +439,7 @@ async fn delete(
             .output
             .print_record(&record! { "deleted": deleted => label("deleted") })?;
         if !context.output.is_machine_readable() {
-            print_note("Programs may use the certificates that they have until these expire.");
+            print_note("Workloads can use their current SVIDs until these expire.");
         }
     }
     let Some(first) = kept.first() else {
@@ -447,7 +447,7 @@ async fn delete(
     };
     let what = format!("{} entries that name a node were not deleted", kept.len());
     let refused = Failure::new("MM-3211", Exit::Usage, what)
-        .with_reason("without them, the entries below these nodes would give nobody an identity")
+        .with_reason("without them, no agent would serve the entries under these nodes")
         .with_next_step(format!(
             "if no entry needs the node, delete its name alone: mintmark entry delete {first}"
         ));

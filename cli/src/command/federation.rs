@@ -69,7 +69,7 @@ Examples:
     },
     /// Fetch the bundle of a federated trust domain now.
     #[command(after_help = "\
-The servers do so by themselves, as often as the bundle says.
+Servers also fetch it automatically, at the bundle's refresh hint.
 
 Example:
   mintmark federation refresh partner.example")]
@@ -79,7 +79,7 @@ Example:
     },
     /// Remove a federation. Workloads lose the bundle immediately.
     #[command(after_help = "\
-Entries may go on naming the trust domain. The other side still trusts this one until it does the same.
+Entries can still name the trust domain. The other side still trusts this one until it does the same.
 
 Example:
   mintmark federation remove partner.example")]
@@ -129,7 +129,7 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
 async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     let mut client = FederationClient::new(channel);
     let asked = client.get_invitation(wire::GetInvitationRequest {});
-    let invitation = send_request("make an invitation", asked).await?;
+    let invitation = send_request("create an invitation", asked).await?;
     let valid_until = format_optional_unix_millis(invitation.valid_until_ms.max(0));
     let command = format_invitation(&invitation);
     if context.output.is_machine_readable() {

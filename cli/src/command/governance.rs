@@ -29,7 +29,7 @@ const CHANGE_RULE: &str = "mintmark governance approvals";
 pub enum GovernanceCommand {
     /// Create the first admin grant, which enables roles and sign-in.
     #[command(after_help = "\
-This works only over a server's private socket. Whoever has an X.509-SVID of an entry marked admin keeps every right.
+This works only over a server's admin socket. A holder of the X.509-SVID of an admin entry keeps every right.
 
 Examples:
   mintmark governance enable --who oidc:group:platform-admins
@@ -37,7 +37,7 @@ Examples:
     Enable(EnableArgs),
     /// Show or change the approval requirements for critical actions.
     #[command(after_help = "\
-Critical actions take something from everybody, or give power: revoke an authority, remove a server, change the settings,
+Critical actions affect the whole cluster or grant privileges: revoke an authority, remove a server, change the settings,
 grant a role. By default, one admin can do them. With --require, other people have to approve them first. If you are the
 only operator, use --delay: then they happen later, and you can stop them.
 
@@ -192,7 +192,7 @@ fn missing_approvers(
         false => "",
     };
     let warning = format!(
-        "nobody can get anything approved now, not even another authenticator: too few people who have one are signed in. \
+        "nothing can be approved now, not even another authenticator: too few people who have one are signed in. \
          If they have one, they run `mintmark login`. Otherwise run `{CHANGE_RULE} --require {needed}{emergencies}` on a \
          server: then approvals need no authenticator, and people can add theirs"
     );

@@ -135,7 +135,7 @@ async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
             grant: Some((&grant).into()),
         };
         let call = async |asked| client.put_grant(asked).await;
-        let made = send_with_approval(context, "make the grant", asked, call).await?;
+        let made = send_with_approval(context, "create the grant", asked, call).await?;
         grants.push(parse_grant(made.grant.as_ref())?);
     }
     print_grants(&grants, context)
@@ -157,7 +157,7 @@ async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
     let mut deleted = Vec::new();
     for id in ids {
         let asked = wire::EndGrantRequest { id: id.to_string() };
-        send_request("end the grant", client.end_grant(asked)).await?;
+        send_request("delete the grant", client.end_grant(asked)).await?;
         deleted.push(id.to_string());
     }
     context

@@ -44,7 +44,7 @@ const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
 pub enum ImportCommand {
     /// Import entries, authorities and federations from a SPIRE server in the same trust domain.
     #[command(after_help = "\
-The command adds what is missing here, and revokes imported authorities that the same SPIRE server has revoked. It reports
+The command adds the missing records, and revokes imported authorities that the same SPIRE server has revoked. It reports
 differences and skipped records. Nothing changes on the SPIRE server, except with --both-ways.
 
 Examples, on the machine of the SPIRE server:
@@ -222,8 +222,8 @@ impl Importer<'_> {
             }
             report.federations.push(domain.clone());
             report.notes.push(format!(
-                "SPIRE does not say where it fetches the bundle of {domain}: name the endpoint with `mintmark federation accept`, \
-                 or this bundle grows old"
+                "SPIRE has no endpoint for the bundle of {domain}: name the endpoint with `mintmark federation accept`, \
+                 or this bundle becomes stale"
             ));
         }
         Ok(())

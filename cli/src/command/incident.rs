@@ -40,14 +40,14 @@ pub enum IncidentCommand {
 Duties:
   gdpr      tell the data protection authority within 72 hours (article 33)
   hipaa     tell those concerned within 60 days (45 CFR 164.404)
-  cndp      tell the Moroccan authority, which is voluntary: 72 hours
-  contract  tell customers within the time that --contract gives
+  cndp      notify the Moroccan authority, which is voluntary: 72 hours
+  contract  notify customers within the time that --contract gives
 
 Examples:
   mintmark incident open 'API key of the build server leaked' --aware 09:40
   mintmark incident open 'Laptop of an admin stolen' --duty gdpr --duty hipaa --contract 24h
 
-The text is stored unencrypted, so do not name anybody. Metrics show the deadlines, and an alert warns of them.")]
+The text is stored unencrypted, so do not include personal names. Metrics show the deadlines, and an alert warns of them.")]
     Open(OpenArgs),
     /// Add a note to an incident, or mark a notification duty as done.
     #[command(after_help = "\
@@ -268,7 +268,7 @@ impl OpenArgs {
             }
         };
         if aware_at > now {
-            let what = format!("nobody can have noticed it at {aware_at}, which is in the future");
+            let what = format!("the detection time {aware_at} is in the future");
             return Err(Failure::new("MM-3682", Exit::Usage, what));
         }
         Ok(Incident {

@@ -26,7 +26,7 @@ pub enum IssuerCommand {
     /// Trust the tokens of a CI system, Kubernetes cluster or other issuer. Entries under the issuer map its tokens to
     /// identities.
     #[command(after_help = "\
-An issuer alone gives nobody an identity: create entries for its tokens. `docs/guides/ci-jobs.md` has examples.
+An issuer alone grants no identity: create entries for its tokens. `docs/guides/ci-jobs.md` has examples.
 
 Examples:
   mintmark issuer add github
@@ -94,7 +94,7 @@ impl AddArgs {
     fn issuer(&self, context: &Context) -> Result<wire::TokenIssuer, Failure> {
         let named = PlatformArg::from_str(&self.name, true).ok();
         let platform = self.platform.or(named).ok_or_else(|| {
-            let what = format!("it is not clear who makes the tokens of {}", self.name);
+            let what = format!("cannot infer the platform of {}", self.name);
             Failure::new("MM-3673", Exit::Usage, what)
                 .with_next_step("add --platform github, gitlab, kubernetes or other")
         })?;

@@ -199,7 +199,7 @@ async fn mint(
         Failure::new(
             "MM-3403",
             Exit::Failure,
-            "the server's answer holds no token",
+            "the server's response has no token",
         )
     })?;
     context.output.print_record(&record! {

@@ -19,7 +19,7 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 pub enum KeyCommand {
     /// Create an API key. It is shown only once.
     #[command(after_help = "\
-A key has no rights by itself: give its id a role with a grant for `key:id:ID`. Workloads that an agent serves need no key:
+A key alone has no permissions: give its id a role with a grant for `key:id:ID`. Workloads that an agent serves need no key:
 they show their SVID.
 
 Examples:
@@ -98,7 +98,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
                 life_seconds,
             };
             let call = async |asked| client.create_key(asked).await;
-            let made = send_with_approval(context, "make a key", asked, call).await?;
+            let made = send_with_approval(context, "create a key", asked, call).await?;
             hand_out(made, secret_args.write, context)
         }
         KeyCommand::List => {

@@ -51,7 +51,7 @@ Examples:
     /// Set the policy, replacing the current one.
     #[command(after_help = "\
 The file is in Rego, with the package `mintmark`. Its rule `deny` refuses actions, and `approvals` has other people approve
-them. It cannot allow anything. Withdrawing access is never refused, nor is anything at a server's private socket.
+them. It cannot allow anything. Withdrawing access is never refused, nor is anything at a server's admin socket.
 
 Example:
   mintmark policy set policy.rego")]
@@ -199,8 +199,8 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
         );
     }
     print_note(&match events.len() {
-        0 => "0 actions were tried: in this time, nobody did anything that a policy is asked about. It is never asked about \
-              what is done at a server's private socket, or about withdrawing access"
+        0 => "0 actions were tried: in this time, no action was subject to a policy. A policy never applies to \
+              actions at a server's admin socket, or to withdrawing access"
             .to_owned(),
         count => format!(
             "{count} actions were tried, and the policy objects to {}",

@@ -204,7 +204,7 @@ fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = describe_request(&request.action, &request.changes);
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
     lines.ok_or_else(|| {
-        let what = "this version cannot tell what the request is for";
+        let what = "this version does not know the requested action";
         Failure::new("MM-3701", Exit::Usage, what).with_next_step(
             "use the version that the servers run: `mintmark cluster status` shows it",
         )
@@ -336,7 +336,7 @@ fn statement<'a>(
 ) -> Result<ActionStatement<'a>, Failure> {
     let id = request.id.parse::<RequestId>();
     let id = id.map_err(|error| {
-        invalid_response_error(format!("the server's answer has no request: {error}"))
+        invalid_response_error(format!("the server's response has no request: {error}"))
     })?;
     Ok(ActionStatement {
         trust_domain: &cluster.trust_domain,
@@ -371,10 +371,10 @@ fn check_consent() -> Result<(), Failure> {
     let not_approved = |why: &str| {
         Failure::new("MM-3702", Exit::Usage, "nothing was approved")
             .with_reason(why)
-            .with_next_step("to approve it without being asked, add --yes")
+            .with_next_step("to approve it without a prompt, add --yes")
     };
     if !std::io::stdin().is_terminal() {
-        return Err(not_approved("there is no terminal to ask at"));
+        return Err(not_approved("there is no terminal for the prompt"));
     }
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
@@ -419,7 +419,7 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         reason: approval.reason.clone().unwrap_or_default(),
     };
     let mut client = connect_approvals(context).await?;
-    let opened = send_request("ask for the role", client.elevate(asked)).await?;
+    let opened = send_request("request the role", client.elevate(asked)).await?;
     let request = opened.request.unwrap_or_default();
     let ended = wait_for_approval(&request.id, context).await?;
     if ended.state() == RequestState::Done {

@@ -37,7 +37,7 @@ pub enum SecretCommand {
     /// Store a new secret.
     #[command(after_help = "\
 The value is read from standard input, or from --file. A line break at its end does not count.
-Nobody gets it until you allow an entry to have it.
+No workload can read it until you allow an entry.
 
 Examples:
   mintmark secret put db-password < password.txt
@@ -57,7 +57,7 @@ Examples:
     },
     /// Show the metadata or the value of a secret.
     #[command(after_help = "\
-A value is shown only at the private socket of a server, and the audit log records who read it.
+A value is shown only at the admin socket of a server, and the audit log records who read it.
 
 Examples:
   mintmark secret get db-password

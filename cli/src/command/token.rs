@@ -27,7 +27,7 @@ use tonic::transport::Channel;
 /// Commands about tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make a token with which one agent can join, and the line that sets it up.
+    /// Create a join token for one agent, and print the command that sets it up.
     #[command(after_help = "\
 Examples:
   mintmark token generate --spiffe-id spiffe://example.org/node/a
@@ -44,7 +44,7 @@ Examples:
         #[arg(long, value_name = "FILE")]
         write: Option<PathBuf>,
     },
-    /// Make a token with which one more ca-server can join this cluster, and the line that sets it up.
+    /// Create a join token for one more server, and print the command that sets it up.
     #[command(
         after_help = "Examples:\n  mintmark token server --ttl 10m\n  mintmark token server --non-voter"
     )]
@@ -179,7 +179,7 @@ fn non_voters_unsupported() -> Failure {
         mintmark_proto::code::FORMAT
     );
     Failure::from_status(
-        "make a server token",
+        "create a server token",
         &tonic::Status::failed_precondition(why),
     )
 }
@@ -206,7 +206,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             };
             let mut client = AgentClient::new(channel.clone());
             let call = async |asked| client.create_join_token(asked).await;
-            let made = send_with_approval(context, "make a token", asked, call).await?;
+            let made = send_with_approval(context, "create a token", asked, call).await?;
             hand_out(made, write, invitation(channel).await, context)
         }
         TokenCommand::Server { ttl, non_voter } => {
@@ -216,7 +216,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
             };
             let mut client = ClusterClient::new(channel.clone());
             let call = async |asked| client.create_server_token(asked).await;
-            let made = send_with_approval(context, "make a server token", asked, call).await?;
+            let made = send_with_approval(context, "create a server token", asked, call).await?;
             if non_voter && !made.non_voter {
                 return Err(non_voters_unsupported());
             }

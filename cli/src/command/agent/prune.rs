@@ -89,8 +89,8 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     if status.clock == CLOCK_STATE_GOOD {
         return Ok(context.now());
     }
-    let what = "cannot tell which agents are gone";
-    let why = format!("the clock of the server that answers is {}", status.clock);
+    let what = "cannot determine which agents have expired";
+    let why = format!("the server's clock is {}", status.clock);
     Err(Failure::new("MM-1314", Exit::Unavailable, what).with_reason(why))
 }
 

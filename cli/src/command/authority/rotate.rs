@@ -122,7 +122,7 @@ async fn start(
     let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;
     let (answer, was_approved) = sent?;
     if !answer.started && !was_approved {
-        print_note("this rotation was started before; here is how far it has got");
+        print_note("this rotation was started before; here is its progress");
     }
     answer.replacement.ok_or_else(malformed)
 }
@@ -135,7 +135,7 @@ async fn status(client: &mut ClusterClient<Channel>) -> Result<Option<wire::Repl
 /// Polls any reachable server until the rotation ends.
 async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure> {
     print_note(
-        "Ctrl-C ends only this command. The rotation goes on: see it with `mintmark authority rotate --status`, end it\n\
+        "Ctrl-C ends only this command. The rotation continues: follow it with `mintmark authority rotate --status`, end it\n\
          with `mintmark authority rotate --abort`",
     );
     let started = first.started_at_ms;
@@ -159,7 +159,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
             Ok(_) => {}
             Err(_) if failures < FAILURES_MAX => failures += 1,
             Err(failure) => {
-                let what = "no server says how far the rotation has got";
+                let what = "no server reports the rotation's progress";
                 let next = "the cluster continues it when most of its servers run: see `mintmark cluster status`, \
                             then `mintmark authority rotate --status`";
                 return Err(
@@ -191,7 +191,7 @@ fn nothing_yet() -> Failure {
 }
 
 fn malformed() -> Failure {
-    invalid_response_error("the server's answer has no rotation")
+    invalid_response_error("the server's response has no rotation")
 }
 
 /// Returns the unreachable servers that a running rotation waits for.
@@ -315,11 +315,11 @@ fn next(replacement: &wire::Replacement) -> String {
         "running" => "follow it with `mintmark authority rotate --status --wait`",
         "paused" => "continue with the command that started it, or end it with `mintmark authority rotate --abort`",
         "aborted" if is_tainted => {
-            "an old authority that is tainted stays so: agents go on replacing what it signed. It leaves the bundle when\n\
+            "an old authority that is tainted stays so: agents keep renewing the SVIDs it signed. It leaves the bundle when\n\
              the last of that has expired, or when you revoke it: see `mintmark authority list`"
         }
         "aborted" => {
-            "the old authorities go on signing. A new one that was prepared takes over at the usual time: see\n\
+            "the old authorities keep signing. A new one that was prepared takes over at the usual time: see\n\
              `mintmark authority list`"
         }
         _ if replacement.keep_old => {

@@ -15,16 +15,16 @@ use tonic::transport::Channel;
 
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
 
-/// Which server, and how.
+/// Arguments of `mintmark cluster remove`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// Node id of the server, from `mintmark cluster status`.
     #[arg(value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
-    /// Somebody else may have the server's keys: replace the trust-domain key too.
+    /// Treat the server's keys as compromised, and rotate the trust-domain key too.
     #[arg(long)]
     compromised: bool,
-    /// Remove it although too few of the others answer: it stops issuing now, and leaves when they are back.
+    /// Remove it although too few other servers are reachable. It stops issuing now, and leaves when they return.
     #[arg(long)]
     force: bool,
 }

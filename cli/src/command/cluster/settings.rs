@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
 use mintmark_state::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 use tonic::transport::Channel;
 
-/// What is to change.
+/// Flags for the settings to change.
 #[derive(Debug, Args)]
 pub struct SettingsArgs {
     /// Lifetime of authorities. An SVID may live for at most a sixth of it.
@@ -49,14 +49,14 @@ pub struct SettingsArgs {
     /// Whether new authorities are marked `DEV, not for production`.
     #[arg(long, value_name = "true|false")]
     development: Option<bool>,
-    /// How long the audit log says who got which SVID: a duration such as 400d, or forever. The hashes that prove the log
+    /// Retention of issuance events in the audit log: a duration such as 400d, or forever. The hashes that prove the log
     /// stay.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_issuances: Option<RetentionArg>,
-    /// The same for what was refused.
+    /// Retention of denial events.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_denials: Option<RetentionArg>,
-    /// The same for what operators and servers changed, and for agents that attested.
+    /// Retention of events for changes by operators and servers, and for node attestations.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_changes: Option<RetentionArg>,
     #[command(flatten)]
@@ -98,14 +98,14 @@ impl std::str::FromStr for RetentionArg {
     }
 }
 
-/// Where people sign in.
+/// Flags for the identity provider.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Signing in")]
 struct ProviderArgs {
     /// Identity provider (OpenID Connect) at which operators sign in; an empty string for none.
     #[arg(long, value_name = "URL")]
     oidc_issuer: Option<String>,
-    /// What that provider calls Mintmark.
+    /// Client ID of Mintmark at that provider.
     #[arg(long, value_name = "ID")]
     oidc_client_id: Option<String>,
     /// Claim that lists a person's groups (default: groups).

@@ -18,13 +18,13 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
 use tonic::transport::Channel;
 
-/// What is to change.
+/// Flags for the settings to change.
 #[derive(Debug, Args)]
 pub struct WitnessesArgs {
     /// File that names the witnesses and how many of them are needed (C2SP tlog-policy), with a URL for each.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// What happens when too few witnesses have cosigned the log for too long (default with --policy: observe).
+    /// Action to take when the witness quorum is missing for too long (default with --policy: observe).
     #[arg(long, value_enum)]
     mode: Option<Mode>,
     /// How long a quorum may be missing: 10m unless you change it.
@@ -35,14 +35,14 @@ pub struct WitnessesArgs {
     grace: Option<Seconds>,
 }
 
-/// What a missing quorum leads to.
+/// The consequence of a missing witness quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// No witness is asked.
+    /// Do not request cosignatures.
     Off,
-    /// Operators are told: by an alert, the log and `mintmark doctor`.
+    /// Report it with an alert, in the log and in `mintmark doctor`.
     Observe,
-    /// The same, and new identities are refused.
+    /// Report it, and refuse new identities.
     Strict,
 }
 
@@ -126,7 +126,7 @@ fn print(found: wire::Witnesses, context: &Context) -> Result<(), Failure> {
         "witnesses": Vec::from_iter(witnesses);
     })?;
     if !is_on && !context.output.is_machine_readable() {
-        print_note("Witnesses need the key of the log. To have them asked: --policy FILE");
+        print_note("Witnesses need the key of the log. To enable them: --policy FILE");
     }
     Ok(())
 }

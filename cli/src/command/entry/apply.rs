@@ -217,11 +217,11 @@ impl EntryFilesArgs {
             0 => {}
             1 => print_note(
                 "warning: one entry of the files has a `revision`, and the cluster does not have it: it is created again, even if \
-                 somebody deleted it",
+                 it was deleted",
             ),
             _ => print_note(&format!(
                 "warning: {gone} entries of the files have a `revision`, and the cluster does not have them: they are created \
-                 again, even if somebody deleted them"
+                 again, even if they were deleted"
             )),
         }
         for one in &changes.create {
@@ -280,7 +280,7 @@ fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
     if found.is_empty() {
         let what = format!("{} has no YAML or JSON file", path.display());
         return Err(Failure::new("MM-3003", Exit::Usage, what).with_next_step(
-            "give the directory that has the files; directories below it are not searched",
+            "give the directory that has the files; subdirectories are not searched",
         ));
     }
     Ok(found)

@@ -155,7 +155,7 @@ fn by_parent(entries: &[EntryDocument]) -> BTreeMap<&str, &EntryDocument> {
 fn warning(parent: &str, names: &[String]) -> String {
     let advice = match meant(parent, names) {
         Some(name) if name == parent => {
-            "its agent is banned or away, and `mintmark doctor` says what helps".to_owned()
+            "its agent is banned or offline, and `mintmark doctor` shows the next step".to_owned()
         }
         Some(name) => format!("did you mean {name}?"),
         None => "see `mintmark agent list` for the names of those there are".to_owned(),

@@ -12,7 +12,7 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
-use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle_with_skipped_keys};
+use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
@@ -21,6 +21,8 @@ use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::trustdomain as wire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
+use mintmark_runtime::grpc::status::describe_with_causes;
+use mintmark_state::limit_skipped_keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -117,12 +119,13 @@ impl AcceptArgs {
     fn bundle(&self, context: &Context) -> Result<Option<Bundle>, Failure> {
         if let Some(path) = &self.bundle {
             let text = context.read_text(path)?;
-            let parsed = parse_bundle_with_skipped_keys(&self.trust_domain, &text);
+            let parsed = parse_bundle(&self.trust_domain, &text);
             let (bundle, skipped_keys) = parsed.map_err(|problem| {
                 let what = format!("{} has no bundle that can be used", path.display());
                 Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?;
-            for key in skipped_keys {
+            let reasons = skipped_keys.iter().map(|key| describe_with_causes(key));
+            for key in limit_skipped_keys(&Vec::from_iter(reasons)) {
                 print_note(&format!(
                     "warning: skipped a key of {}: {key}",
                     path.display()
@@ -178,7 +181,7 @@ async fn refresh(
     domain: &TrustDomain,
 ) -> Result<(), Failure> {
     let operation = format!(
-        "fetch the bundle of {domain} yet; the federation stands, and the servers ask again by themselves"
+        "fetch the bundle of {domain} yet; the federation is configured, and the servers retry automatically"
     );
     let asked = wire::RefreshBundleRequest {
         trust_domain: domain.to_string(),
@@ -191,7 +194,7 @@ fn only(status: Option<types::Status>) -> Result<(), Status> {
     match status {
         Some(status) if status.code == 0 => Ok(()),
         Some(status) => Err(Status::new(Code::from(status.code), status.message)),
-        None => Err(Status::internal("the server's answer is empty")),
+        None => Err(Status::internal("the server's response is empty")),
     }
 }
 

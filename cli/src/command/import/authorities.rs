@@ -75,7 +75,7 @@ impl Importer<'_> {
             // The servers omit authorities that were revoked in this cluster.
             let still = MissingAuthorities::between(theirs, &now).names();
             for name in &still {
-                let why = "somebody has revoked it in this cluster";
+                let why = "it is revoked in this cluster";
                 report.record_skipped(format!("authority {name}"), why);
             }
             added.retain(|name| !still.contains(name));

@@ -66,7 +66,7 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
     let mut other = methods.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str()));
     other.next().map(|method| {
         format!(
-            "it names machines that attested to SPIRE by {method}: when they move, give them the name with `mintmark token \
+            "it names nodes that attested to SPIRE by {method}: when they move, give them the name with `mintmark token \
              generate --spiffe-id ID`"
         )
     })

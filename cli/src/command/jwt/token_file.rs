@@ -115,10 +115,10 @@ pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) ->
     let is_person = spiffe_id.is_some_and(|id| id.operator().is_some());
     match error {
         ClientError::NoIdentity(_) if is_person => {
-            let what = "nobody with this SPIFFE ID lets this program act for them";
+            let what = "no user with this SPIFFE ID has delegated to this workload";
             Failure::new("MM-3417", Exit::Denied, what)
                 .with_cause(error)
-                .with_next_step("that person runs `mintmark delegation create`, with the SPIFFE ID of this program and the same audience")
+                .with_next_step("that person runs `mintmark delegation create`, with the SPIFFE ID of this workload and the same audience")
         }
         error => workload_api_failure(FETCH_OPERATION, error),
     }

@@ -85,7 +85,7 @@ fn read_rule<T: DeserializeOwned>(engine: &mut Engine, rule: &str) -> Result<Opt
     let value = serde_json::from_value(value);
     value
         .map(Some)
-        .map_err(|error| format!("the rule `{rule}` does not give what it should: {error}"))
+        .map_err(|error| format!("the rule `{rule}` has an invalid result: {error}"))
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
         });
     }
     if approvals.is_empty() {
-        let what = format!("nobody has approved request {id}");
+        let what = format!("request {id} has no approvals");
         return Err(Failure::new("MM-3704", Exit::NotFound, what));
     }
     let exported = ExportedRequest {
@@ -134,7 +134,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     })?;
     if vkey.is_none() {
         print_note(
-            "The file itself names the key of the log. Compare it with the one that the cluster's operators tell, or give that \
+            "The file itself names the key of the log. Compare it with the one that the cluster's operators publish, or pass that \
              with --vkey",
         );
     }

@@ -218,7 +218,7 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvid, F
         Failure::new(
             "MM-3424",
             Exit::Unhealthy,
-            "the agent's answer contradicts itself",
+            "the agent's response is inconsistent",
         )
         .with_reason(what)
     };

@@ -32,7 +32,7 @@ pub async fn run(
     // Parse only to report errors early. As in SPIRE, the request carries the ID in the CSR.
     spiffe_id_to_wire("--spiffe-id", id)?;
     let unusable = |e: &dyn std::error::Error| {
-        Failure::new("MM-3425", Exit::Usage, "cannot make the signing request").with_cause(e)
+        Failure::new("MM-3425", Exit::Usage, "cannot create the CSR").with_cause(e)
     };
     let key = SigningKey::generate(KeyAlgorithm::EcP256).map_err(|e| unusable(&e))?;
     let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
@@ -49,7 +49,7 @@ pub async fn run(
         Failure::new(
             "MM-3426",
             Exit::Failure,
-            "the server's answer holds no SVID",
+            "the server's response has no SVID",
         )
     })?;
     if let Some(ttl) = ttl {
