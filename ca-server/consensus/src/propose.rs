@@ -1,16 +1,13 @@
-//! From a command to its local application.
+//! Proposes a command and waits until it is applied locally: batching on the leader, forwarding on followers, and
+//! retries.
 //!
-//! Responsible for: batches on the leader, forwarding elsewhere, retries, and saying
-//! truly what became of a proposal. Always holds: a command is answered as applied only
-//! after it was applied *here*; it is called refused only if it stands in no log, or
-//! stands there void; everything else is unknown. It is proposed a second time only if
-//! it carries an idempotency key or its first time is known to be void. Not here: what
-//! commands do.
+//! - A command is reported as applied only after this server has applied it.
+//! - It is reported as refused only if it is in no log, or is void there. Every other outcome is unknown.
+//! - It is retried only if it has an idempotency key, or if the first attempt is known to be void.
 //!
-//! A command is meant for the leader of one term and void in an entry of any other
-//! (`Command.term`). Terms never fall along a log, so whoever has applied an entry of a
-//! later term, and not the command, knows that the command never happens, whatever
-//! message about it is still under way.
+//! A command is addressed to the leader of one term (`Command.term`), and is void in an entry of any other term. Terms
+//! never decrease along the log, so a server that has applied an entry of a later term without seeing the command knows
+//! that it will never take effect, even if messages are still in flight.
 
 mod batcher;
 mod format_gate;

@@ -1,4 +1,4 @@
-//! Recovers the state from a single member's data, for `ca_server::restore`.
+//! Recovers the state from a single member's data, for `mintmark_backup::restore`.
 //!
 //! The member must be stopped. Its stored data remains logically unchanged.
 

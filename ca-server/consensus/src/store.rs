@@ -18,6 +18,9 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+/// Name of the leaf database in the data directory.
+pub const LEAVES_FILE: &str = "leaves.redb";
+
 /// A fatal storage failure. The server stops.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {

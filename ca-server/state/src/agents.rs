@@ -1,11 +1,10 @@
-//! Attested nodes: attestation, resume, ban, eviction, acknowledgements.
+//! Attested nodes: attestation, resumption, bans, eviction and bundle acknowledgements.
 //!
-//! Responsible for: the record of each agent, and which key and serial count
-//! for it.
-//! Always holds: a ban survives every later attestation and ends by eviction
-//! only; a lost reply leaves the agent with a key that still counts; an agent
-//! never acknowledges a bundle that does not exist yet.
-//! Not here: evidence (verified before the command was made), issuance.
+//! - A ban survives later attestations, and ends only with eviction.
+//! - If a response is lost, the agent's previous key stays valid.
+//! - An agent cannot acknowledge a bundle that does not exist yet.
+//!
+//! Evidence is verified before the command is proposed.
 
 pub(crate) mod affected_agents;
 mod commands;
@@ -29,9 +28,9 @@ use mintmark_proto::mintmark::raft::v1::{
     acknowledge_bundle,
 };
 use mintmark_proto::mintmark::state::v1::AttestedNode;
+use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::agents::join_tokens::join_token_hash;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::event::Event;
 use crate::core::format::{
@@ -39,6 +38,9 @@ use crate::core::format::{
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
+
+/// Kind of the selector that is an agent's own ID.
+pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
 
 /// What the path of every agent that joined by token contains, before the token.
 pub(crate) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
@@ -165,6 +167,12 @@ impl AttestedAgents {
     }
 }
 
+/// SHA-256 of the token in the path of an agent that joined by one.
+pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
+    let token = agent.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
+    Some(Sha256::digest(token.as_bytes()).into())
+}
+
 impl State {
     /// Every rule about an attestation; changes nothing.
     pub(crate) fn check_attestation(
@@ -193,8 +201,8 @@ impl State {
         self.check_token_use(&agent, body, &key, now)?;
         self.check_reattestation(&agent, &key)?;
         match self.nodes.get(&agent) {
-            Some(_) => self.check_quorum_for_renewal(now)?,
-            None => self.check_quorum_for_new_identity(now)?,
+            Some(_) => self.check_witness_quorum_for_renewal(now)?,
+            None => self.check_witness_quorum_for_new_identity(now)?,
         }
         Ok(CheckedAttestation {
             agent,

@@ -1,11 +1,7 @@
-//! The audit tree and the leaves that commands append to it.
+//! The audit tree, its recent roots, and the canonical encoding of the leaves that commands append.
 //!
-//! Responsible for: canonical leaf bytes, their bounds and commitments, the
-//! frontier, the roots that recent checkpoints may be about.
-//! Always holds: a leaf has at most 1023 bytes; an identity or selector that is
-//! too long, and a path that bears a token nobody consumed yet, stand in it as
-//! SHA-256.
-//! Not here: which command appends which leaf, and where leaves are stored.
+//! A leaf has at most 1023 bytes. It contains only the SHA-256 hash of an identity or selector that is too long, and of
+//! a path with an unused join token.
 
 pub mod changes;
 pub(crate) mod checkpoint;
@@ -25,8 +21,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::agents::JOIN_TOKEN_PATH_PREFIX;
-use crate::agents::join_tokens::AGENT_ID_SELECTOR;
+use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_PATH_PREFIX};
 use crate::audit::changes::{attach_pending_change, pack_change};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;

@@ -21,7 +21,9 @@ pub mod rotation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_identity::bundle::{BundleCertificate, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::jose::jwk::Jwk;
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::audit::v1::{AuthorityChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::{
@@ -33,7 +35,6 @@ use sha2::{Digest as _, Sha256};
 
 use crate::State;
 use crate::authorities::authority_lifetime::new_authority_lifetime;
-use crate::authorities::bundles::check_bundle_authority;
 use crate::core::apply_context::{ApplyContext, ISSUANCE_CLOCK_SKEW_MAX};
 use crate::core::event::{Event, StatePosition};
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
@@ -136,6 +137,26 @@ pub(crate) fn is_in_bundle(authority: &Authority) -> bool {
 
 pub(crate) fn is_pending_or_in_bundle(authority: &Authority) -> bool {
     authority.state() == AuthorityState::Prepared || is_in_bundle(authority)
+}
+
+/// Checks that an authority is valid in a bundle: its certificate is a signing certificate for its key, or its key can
+/// sign tokens.
+pub(crate) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
+    let refuse = |error: mintmark_proto::convert::ConvertError| {
+        CommandRefusal::invalid(error.full_message())
+    };
+    if authority.kind() != AuthorityKind::X509 {
+        return JwtAuthority::try_from(authority).map(drop).map_err(refuse);
+    }
+    BundleCertificate::try_from(authority).map_err(refuse)?;
+    let own = BundleCertificate::parse(&authority.certificate);
+    let anchor = own.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
+    match Jwk::from_spki(&authority.public_key_spki) {
+        Ok(key) if key == *anchor.public_key() => Ok(()),
+        _ => Err(CommandRefusal::invalid(
+            "the certificate is not one of the authority's key",
+        )),
+    }
 }
 
 impl State {

@@ -1,12 +1,8 @@
-//! Registration entries and their indexes.
+//! Registration entries, indexed by ID, parent, SPIFFE ID and selector.
 //!
-//! Responsible for: making, changing and deleting entries, and finding them by
-//! id, parent, SPIFFE ID, selector or triple.
-//! Always holds: every index agrees with the table; no two entries have the
-//! same (parent, SPIFFE ID, selectors); a new entry's revision is above every
-//! deleted one's, so that what was made from an entry never fits another that
-//! took its id.
-//! Not here: which agent may serve an entry (`authorization`).
+//! - No two entries have the same parent, SPIFFE ID and selectors.
+//! - A new entry's revision is higher than that of every deleted entry, so data derived from an entry never matches a
+//!   later entry with the same ID.
 
 pub(crate) mod authorization;
 pub(crate) mod change_log;
@@ -467,7 +463,7 @@ impl State {
             let existing = context.can_see(existing).then(|| existing.into());
             return Err(Box::new((refused, existing)));
         }
-        self.check_quorum_for_new_identity(context.now)
+        self.check_witness_quorum_for_new_identity(context.now)
             .map_err(|refused| Box::new((refused, None)))?;
         entry.created_at = context.now.floor_to_second();
         entry.revision = self.entries.deleted_revision_max.saturating_add(1);
@@ -538,7 +534,7 @@ impl State {
         update: &update_entries::Update,
     ) -> ItemResult {
         let wire = update.entry.clone().unwrap_or_default();
-        let witnessed = self.check_quorum_for_new_identity(context.now);
+        let witnessed = self.check_witness_quorum_for_new_identity(context.now);
         let accepted = witnessed
             .and_then(|()| self.acceptable_update(context, &wire, update.expected_revision));
         match accepted {

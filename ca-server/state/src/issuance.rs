@@ -1,12 +1,10 @@
-//! Which SVIDs may be signed.
+//! Accepts or denies each intent to sign an SVID, and records its serial number and the authority's last use.
 //!
-//! Responsible for: accepting or denying each intent of a batch, and what an
-//! accepted one changes (live serials, the agent's serial, the authority's
-//! last use).
-//! Always holds: the subject of an accepted intent is what replicated state
-//! says it is; every intent that is not stale leaves exactly one leaf; intents
-//! are decided one after the other, so two in one batch see each other.
-//! Not here: building and signing what was accepted.
+//! - The subject of an accepted intent comes from the replicated state.
+//! - Every intent that is not stale appends exactly one audit leaf.
+//! - The intents of a batch are decided in order, so each sees the effects of the earlier ones.
+//!
+//! `mintmark-signer` signs the accepted intents.
 
 mod commands;
 pub(crate) mod pods;
@@ -159,7 +157,10 @@ impl State {
             Subject::Server(subject) => self.server_subject(intent, *subject, &spiffe_id),
             Subject::AdminMint(_) => {
                 let minted = self.mint_subject(context, intent, &spiffe_id);
-                minted.and_then(|it| self.check_quorum_for_new_identity(context.now).map(|()| it))
+                minted.and_then(|it| {
+                    self.check_witness_quorum_for_new_identity(context.now)
+                        .map(|()| it)
+                })
             }
             Subject::Operator(subject) => {
                 x509_only(intent)?;
@@ -224,7 +225,7 @@ impl State {
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
         check_same_id(spiffe_id, &entry.spiffe_id)?;
-        self.check_quorum_for_entry(now, &entry.id)?;
+        self.check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let mut ttl_max = match intent.kind() {
             Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),
@@ -252,8 +253,8 @@ impl State {
         let record = self.active_agent(&agent)?;
         check_same_id(spiffe_id, &agent)?;
         match record.svid_not_after_ms {
-            0 => self.check_quorum_for_new_identity(now)?,
-            _ => self.check_quorum_for_renewal(now)?,
+            0 => self.check_witness_quorum_for_new_identity(now)?,
+            _ => self.check_witness_quorum_for_renewal(now)?,
         }
         let presented = &subject.presented_serial;
         let refuse = |detail: &str| {

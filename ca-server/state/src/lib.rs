@@ -43,12 +43,12 @@ use sha2::{Digest as _, Sha256};
 pub use agents::affected_agents::{AffectedAgents, Urgency};
 pub use agents::evictions::EVICTIONS_MAX;
 pub use agents::join_tokens::{
-    AGENT_ID_SELECTOR, JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
+    JOIN_TOKENS_MAX, UNUSED_TOKENS_PER_OPERATOR_MAX, join_token_leaf_subject,
 };
 pub use agents::node_names::{NAMESAKES_MAX, NodeNameConflict};
 pub use agents::pending_agents::{PENDING_AGENT_PREFIX, pending_agent_id};
 pub use agents::unknown_agents::UnknownAgentAction;
-pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, RESUME_OFFLINE_MAX};
+pub use agents::{ACKNOWLEDGEMENT_BATCH_MAX, AGENT_ID_SELECTOR, RESUME_OFFLINE_MAX};
 pub use audit::witnesses::{
     DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, MissingQuorumEffect, witness_mode_name,
 };
@@ -228,12 +228,12 @@ impl State {
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyOutcome {
         self.skip_log_entry(index);
         self.now = self.now.max(Timestamp::from_unix_millis(command.time_ms));
-        let nobody = Actor {
+        let anonymous = Actor {
             kind: ActorKind::Unspecified.into(),
             ..Actor::default()
         };
-        let actor = command.actor.as_ref().unwrap_or(&nobody);
-        let mut turn = ApplyContext {
+        let actor = command.actor.as_ref().unwrap_or(&anonymous);
+        let mut context = ApplyContext {
             now: self.now,
             log_index: index,
             actor,
@@ -247,11 +247,11 @@ impl State {
             events: Vec::new(),
         };
         let first_leaf_index = self.audit.frontier.size();
-        let mut result = self.decide(&mut turn, command);
+        let mut result = self.decide(&mut context, command);
         result.first_leaf_index = first_leaf_index;
         result.epoch = self.epoch();
         expand_refusal_reasons(&mut result, self.format_version());
-        let ApplyContext { leaves, events, .. } = turn;
+        let ApplyContext { leaves, events, .. } = context;
         self.audit.remember_root();
         let position = self.position();
         for event in &events {

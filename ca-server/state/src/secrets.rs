@@ -2,7 +2,7 @@
 //!
 //! A value is released only after an audit leaf records it, and only to a workload whose entry was granted access by an
 //! operator who manages the secret. Deleting an entry or a secret also deletes that access, so a later object with the
-//! same name inherits nothing. Each secret has one value, which cannot be substituted by another. `mintmark_vault`
+//! same name inherits nothing. Each secret has one value, which cannot be substituted by another. `mintmark_signer`
 //! encrypts values, and the agent attests workloads.
 
 mod commands;
@@ -340,7 +340,7 @@ impl State {
                 let entry = self.entry_with_secret(secret, &agent, &id, now);
                 let entry =
                     entry.ok_or_else(|| CommandRefusal::secret_not_for_entry(&name, &id))?;
-                self.check_quorum_for_entry(now, &id)?;
+                self.check_witness_quorum_for_entry(now, &id)?;
                 Some(entry)
             }
             _ => return Err(CommandRefusal::secret_not_for_caller()),

@@ -1,9 +1,8 @@
-//! One Envoy stream: requests, acknowledgements and refusals on one side, secrets on the other.
+//! One Envoy SDS stream: its versions, nonces, acknowledgements and rejections.
 //!
-//! Responsible for: versions, nonces and what each request means. Always holds: an answer goes
-//! out when it differs from the last one or other names are asked for, and never because of an
-//! acknowledgement; a request with another nonce than the last is out of date and ignored; a
-//! stream without identity waits. Not here: the secrets (`secrets`).
+//! - A response is sent when the secrets or the requested names change, never because of an acknowledgement.
+//! - A request with an outdated nonce is ignored.
+//! - A stream without an identity waits for one.
 
 use std::{collections::BTreeMap, sync::Arc};
 

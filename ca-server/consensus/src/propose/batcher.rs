@@ -1,11 +1,10 @@
-//! Gathers what waits into log entries.
+//! Batches queued commands into log entries, and assigns their time.
 //!
-//! Responsible for: one entry at a time, as full as the queue; the commands' time.
-//! Always holds: the next entry is handed over when the last one is durable here, so
-//! commands gather exactly while the disk is busy; no entry bears the time of a clock that
-//! is not known to be good; an entry that the library refuses without having handed it to
-//! the log is refused for certain; one of which it will never tell anything does not hold
-//! up those that follow. Not here: whether to try again.
+//! - The next entry is submitted when the previous one is durable locally, so commands accumulate while the disk is
+//!   busy.
+//! - No entry takes its time from a clock that is not known to be good.
+//! - An entry that openraft rejects before it reaches the log is reported as refused.
+//! - An entry whose outcome openraft never reports does not block later entries.
 
 use std::sync::Arc;
 

@@ -8,11 +8,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::StoreError;
 use super::database::{IndexedTable, PAGE_CONTENT_LEN, RecordReader, RecordWriter};
 use super::leaf_blocks::{self, BLOCK_LEAVES};
-use super::leaves::LEAVES_FILE;
 use super::record::RecordDamage;
+use super::{LEAVES_FILE, StoreError};
 
 const ROWS: IndexedTable = IndexedTable::new("leaves");
 /// Blocks, split into parts. The key is the block's number, followed by the part's.

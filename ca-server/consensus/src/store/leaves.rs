@@ -20,14 +20,12 @@ use mintmark_tlog::leaf_hash;
 use prost::Message;
 use thiserror::Error;
 
-use super::StoreError;
 use super::database::{ChecksummedDatabase, CommitMode, NamedTable, PageVerification};
 use super::leaf_tables::{PackedBlocks, StoredRange};
 use super::ranges::RangeSet;
 use super::record::RecordDamage;
+use super::{LEAVES_FILE, StoreError};
 
-/// Name of the leaf database in the data directory.
-pub const LEAVES_FILE: &str = "leaves.redb";
 const META: NamedTable = NamedTable::new("meta");
 const MANIFEST: &str = "manifest";
 

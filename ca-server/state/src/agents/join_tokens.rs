@@ -18,10 +18,9 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector};
-use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
+use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, join_token_hash};
 use crate::cluster::servers::role_reason;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
@@ -34,9 +33,6 @@ pub const JOIN_TOKENS_MAX: usize = 100_000;
 
 /// Most unused tokens of an operator who is not an admin.
 pub const UNUSED_TOKENS_PER_OPERATOR_MAX: usize = 1_000;
-
-/// Kind of the selector that is an agent's own ID.
-pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
 
 /// All join tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -135,12 +131,6 @@ impl JoinTokens {
             self.remove(&hash);
         }
     }
-}
-
-/// SHA-256 of the token in the path of an agent that joined by one.
-pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
-    let token = agent.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
-    Some(Sha256::digest(token.as_bytes()).into())
 }
 
 impl State {

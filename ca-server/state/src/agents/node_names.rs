@@ -1,9 +1,6 @@
-//! What a node is called beside its agent's own ID, and who else is called so.
+//! Permanent node names, which entries use as parent IDs, and conflicts between machines that joined under one name.
 //!
-//! Responsible for: the permanent names of nodes, which entries name as their parents, and machines that joined under a
-//! name that another one has.
-//! Always holds: nodes that share a name because an entry selects them all are not namesakes: that is what it is for.
-//! Not here: which agent may serve what (`authorization`), and making the entry of a name (`join_tokens`).
+//! Nodes that share a name because one alias selects them all do not conflict.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +10,7 @@ use mintmark_identity::selector::Selector;
 use mintmark_identity::spiffe_id::SpiffeId;
 
 use crate::State;
-use crate::agents::join_tokens::AGENT_ID_SELECTOR;
+use crate::agents::AGENT_ID_SELECTOR;
 
 /// How many namesakes of one node are reported. Listing all of them for every node would be quadratic.
 pub const NAMESAKES_MAX: usize = 10;

@@ -10,8 +10,9 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 
 use crate::State;
-use crate::agents::join_tokens::{AGENT_ID_SELECTOR, join_token_hash};
-use crate::agents::{JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX};
+use crate::agents::{
+    AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX, join_token_hash,
+};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_PENDING_AGENTS;
 

@@ -19,6 +19,15 @@ pub use self::relations::{
     LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, is_relation,
 };
 
+/// Joins selectors on one line. Those with spaces or quotes are quoted, so that one cannot pass for several.
+pub(crate) fn selector_list(selectors: impl Iterator<Item = String>, separator: &str) -> String {
+    let quoted = selectors.map(|text| match text.contains([' ', '"']) {
+        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
+        false => text,
+    });
+    quoted.collect::<Vec<_>>().join(separator)
+}
+
 /// The fields of one version of an object, as text. Unset fields have no values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Fields(Vec<(&'static str, Vec<String>)>);

@@ -19,6 +19,7 @@ pub fn is_erased(stored: &[u8]) -> bool {
     read_erased(stored).is_some()
 }
 
+/// Returns true if `stored` is the placeholder of a lost leaf.
 #[must_use]
 pub fn is_lost_leaf_placeholder(stored: &[u8]) -> bool {
     read_erased(stored).is_some_and(|leaf| leaf.action == LOST_LEAF_ACTION)

@@ -393,21 +393,25 @@ impl State {
     }
 
     /// In `strict` mode, refuses a new identity while the quorum is missing.
-    pub(crate) fn check_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
+    pub(crate) fn check_witness_quorum_for_new_identity(&self, now: Timestamp) -> Decision<()> {
         self.refuse_from(MissingQuorumEffect::RefuseNewIdentities, now)
     }
 
     /// In `strict` mode, refuses a renewal once the grace period has also passed.
-    pub(crate) fn check_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
+    pub(crate) fn check_witness_quorum_for_renewal(&self, now: Timestamp) -> Decision<()> {
         self.refuse_from(MissingQuorumEffect::RefuseAll, now)
     }
 
     /// Applies the check for a new identity or for a renewal, depending on the entry.
-    pub(crate) fn check_quorum_for_entry(&self, now: Timestamp, id: &EntryId) -> Decision<()> {
+    pub(crate) fn check_witness_quorum_for_entry(
+        &self,
+        now: Timestamp,
+        id: &EntryId,
+    ) -> Decision<()> {
         if self.witnesses.new_entries.contains(id) {
-            return self.check_quorum_for_new_identity(now);
+            return self.check_witness_quorum_for_new_identity(now);
         }
-        self.check_quorum_for_renewal(now)
+        self.check_witness_quorum_for_renewal(now)
     }
 
     fn refuse_from(&self, forbidden: MissingQuorumEffect, now: Timestamp) -> Decision<()> {

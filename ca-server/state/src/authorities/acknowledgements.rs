@@ -1,10 +1,7 @@
-//! When an authority may begin to sign.
+//! Decides when an authority may be activated, and which agents must acknowledge its bundle first.
 //!
-//! Responsible for: who must have acknowledged a bundle first, and the grounds
-//! on which an authority becomes active.
-//! Always holds: the leaf of an activation that did not wait names who was
-//! missing; the authority that was active becomes old in the same command.
-//! Not here: collecting acknowledgements (`agents`), timing (a job decides).
+//! The audit leaf of an activation that did not wait names the missing agents. The previous authority becomes old in
+//! the same command.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use mintmark_identity::bundle::{Bundle, BundleCertificate, DEFAULT_REFRESH_PERIOD, JwtAuthority};
 use mintmark_identity::cluster_trust::ClusterAuthorities;
-use mintmark_identity::jose::jwk::Jwk;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Settings};
 
@@ -18,7 +17,6 @@ use crate::authorities::{Authorities, is_in_bundle};
 use crate::core::apply_context::ApplyContext;
 use crate::core::event::Event;
 use crate::core::format::FORMAT_RELEASE_0_3;
-use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Number of low bits of a sequence number that hold the counter; the epoch is above them.
 const COUNTER_BITS: u32 = 40;
@@ -96,26 +94,6 @@ fn refresh_hint(settings: &Settings) -> Duration {
 
 fn sequence(epoch: u64, counter: u64) -> u64 {
     (epoch << COUNTER_BITS).saturating_add(counter)
-}
-
-/// Checks that an authority is valid in a bundle: its certificate is a signing certificate for its key, or its key can
-/// sign tokens.
-pub(crate) fn check_bundle_authority(authority: &Authority) -> Decision<()> {
-    let refuse = |error: mintmark_proto::convert::ConvertError| {
-        CommandRefusal::invalid(error.full_message())
-    };
-    if authority.kind() != AuthorityKind::X509 {
-        return JwtAuthority::try_from(authority).map(drop).map_err(refuse);
-    }
-    BundleCertificate::try_from(authority).map_err(refuse)?;
-    let own = BundleCertificate::parse(&authority.certificate);
-    let anchor = own.map_err(|error| CommandRefusal::invalid(error.to_string()))?;
-    match Jwk::from_spki(&authority.public_key_spki) {
-        Ok(key) if key == *anchor.public_key() => Ok(()),
-        _ => Err(CommandRefusal::invalid(
-            "the certificate is not one of the authority's key",
-        )),
-    }
 }
 
 impl State {

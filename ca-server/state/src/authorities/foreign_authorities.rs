@@ -16,7 +16,7 @@ use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 
 use crate::State;
-use crate::authorities::bundles::check_bundle_authority;
+use crate::authorities::check_bundle_authority;
 use crate::authorities::{Authorities, check_new_authority, is_in_bundle};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};

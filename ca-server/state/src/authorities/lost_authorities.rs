@@ -14,7 +14,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Rebirth};
 
 use crate::State;
 use crate::agents::RESUME_OFFLINE_MAX;
-use crate::authorities::bundles::check_bundle_authority;
+use crate::authorities::check_bundle_authority;
 use crate::authorities::{check_new_authority, is_in_bundle};
 use crate::core::after_restore::AfterRestore;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};

@@ -1,8 +1,7 @@
-//! How far the replacement of authorities is.
+//! Reports the progress of an authority replacement: the phase of each kind, the pending acknowledgements and the
+//! estimated end.
 //!
-//! Responsible for: the phase of each kind, who is waited for, and when it will probably end.
-//! Always holds: everything follows from the state and the time, so every server says the same.
-//! Not here: what is due next (`rotation`).
+//! It is derived from the state and the time alone, so all servers agree. `rotation` decides the next step.
 
 use std::time::Duration;
 

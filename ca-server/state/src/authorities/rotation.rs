@@ -1,7 +1,7 @@
 //! Plans the rotation of authorities as a pure function of the state and the time.
 //!
 //! At most one step per kind is due at a time, and performing it makes at most one other step due. A step that the
-//! state would refuse is never due. `ca_server::authority::rotation` performs the steps.
+//! state would refuse is never due. `mintmark_signer::authority::rotation` performs the steps.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub const ROTATED_KINDS: [AuthorityKind; 2] = [AuthorityKind::X509, AuthorityKin
 pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
 /// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
-pub const TAINTED_SVID_SPREAD_MIN: Duration = Duration::from_secs(10);
+pub const SVID_REPLACEMENT_PERIOD_MIN: Duration = Duration::from_secs(10);
 
 /// The rate at which SVIDs are replaced alongside normal load: a third of what one small server can sign.
 const REPLACED_PER_SECOND: u64 = 400;
@@ -229,13 +229,14 @@ pub fn tainted_svid_replacement_period(state: &State) -> Duration {
         .settings()
         .map_or(0, |settings| settings.x509_svid_ttl_seconds / 2);
     let wanted = Duration::from_secs((valid / REPLACED_PER_SECOND).min(half_life));
-    wanted.max(TAINTED_SVID_SPREAD_MIN)
+    wanted.max(SVID_REPLACEMENT_PERIOD_MIN)
 }
 
 /// Returns the earliest time at which a tainted authority may be revoked, provided that none of its SVIDs is in use.
 #[must_use]
 pub fn revocable_from(authority: &Authority) -> Timestamp {
-    let spread = Duration::from_secs(authority.taint_spread_seconds).max(TAINTED_SVID_SPREAD_MIN);
+    let spread =
+        Duration::from_secs(authority.taint_spread_seconds).max(SVID_REPLACEMENT_PERIOD_MIN);
     Timestamp::from_unix_millis(authority.tainted_at_ms)
         .saturating_add(spread)
         .saturating_add(REVOCATION_GRACE)

@@ -2,7 +2,7 @@
 //!
 //! Each step is one command. Every record stays decryptable with a data key that each remaining server has or can get
 //! from another. A data key is dropped only when no record needs it, and there are never more than two. The
-//! cryptography is in `ca_server::authority::data_key`.
+//! cryptography is in `mintmark_signer::authority::data_key`.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 //! SVIDs during the lost period. A hold lasts until an operator starts an epoch. Every position in an epoch is later
 //! than all positions in the previous one. Anything that could grant access, such as join tokens and idempotent
 //! results, does not outlive its epoch, and agents denied during the lost period are not readmitted. The state itself
-//! is restored by `ca_server::restore`.
+//! is restored by `mintmark_backup::restore`.
 
 mod commands;
 

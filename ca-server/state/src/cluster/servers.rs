@@ -1,11 +1,8 @@
-//! Servers of the cluster.
+//! Admits, updates and removes servers. `mintmark-consensus` manages the Raft membership.
 //!
-//! Responsible for: admission, change and removal of servers, and their ids.
-//! Always holds: an id is assigned here and never used twice; a server that
-//! joins by token consumes it; the last voter cannot be removed; one that is
-//! removed is forgotten only once it has left the Raft group, because until
-//! then its vote may be needed to let it go.
-//! Not here: Raft membership, which the consensus layer keeps.
+//! - A server ID is never reused, and a server that joins with a token consumes it.
+//! - The last voter cannot be removed.
+//! - The record of a removed server is kept until it has left the Raft group, because that change may need its vote.
 
 mod commands;
 

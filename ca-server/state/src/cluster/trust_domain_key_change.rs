@@ -4,7 +4,7 @@
 //! certificate from the new key. A phase ends when all servers have confirmed it, so a server's certificate is always
 //! trusted by all others. A server that is down blocks the phase until it returns or is removed.
 //!
-//! `ca_server::authority::trust_domain_key_change` generates the key, and `ca_server::app` presents the certificates.
+//! `mintmark_signer::authority::trust_domain_key_change` generates the key, and `ca_server::app` presents the certificates.
 
 use std::collections::BTreeSet;
 

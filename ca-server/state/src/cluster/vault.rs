@@ -1,4 +1,4 @@
-//! Stores sealed records and wrapped data keys, which only `mintmark_vault` can decrypt.
+//! Stores sealed records and wrapped data keys, which only `mintmark_signer` can decrypt.
 //!
 //! A record or wrapped key is never replaced by one under an older data key.
 

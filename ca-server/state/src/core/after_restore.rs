@@ -1,7 +1,7 @@
 //! How a restore handles commands that are missing from the backup.
 //!
 //! A restore must not be more permissive than the state that it replaces. Each command declares an [`AfterRestore`], and
-//! `ca_server::restore::denials` has one replay rule for each [`Withdrawal`].
+//! `mintmark_backup::restore::denials` has one replay rule for each [`Withdrawal`].
 
 /// How a restore handles a command that was applied after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

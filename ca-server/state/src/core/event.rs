@@ -1,10 +1,6 @@
-//! What changed, in the order in which it changed.
+//! The [`Event`]s that commands emit, and the bounded history from which streams resume.
 //!
-//! Responsible for: [`Event`], [`StatePosition`], and the bounded memory of recent
-//! events from which streams resume.
-//! Always holds: positions of remembered events never fall; a reader either
-//! gets every event after its position or is told that some are gone.
-//! Not here: delivering events (`fanout`), and what they mean to an agent.
+//! Positions never decrease. A reader gets every event after its [`StatePosition`], or learns that some were dropped.
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,7 @@
 //! The formats of the replicated state, and what each one adds.
 //!
-//! Always holds: what a format adds (a command, a field, a rule of a decision) is used from the command on that raises it,
-//! so servers of two builds decide alike while a cluster is upgraded.
-//! Not here: raising it (`format_upgrade`), and knowing what every server understands (`cluster::format`).
+//! A new command, field or rule takes effect with the command that raises the format (`format_upgrade`), so servers of
+//! two releases make the same decisions during an upgrade.
 
 use mintmark_proto::mintmark::state::v1::{Authority, Server};
 

@@ -1,8 +1,4 @@
-//! Which format the cluster writes and decides by.
-//!
-//! Responsible for: the format that all servers keep to, and raising it.
-//! Always holds: it only rises.
-//! Not here: what each format adds (`format`).
+//! Raises the format that all servers write and decide by. It is never lowered.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};

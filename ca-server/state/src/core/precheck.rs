@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult};
 
 use crate::State;
-use crate::agents::join_tokens::join_token_hash;
+use crate::agents::join_token_hash;
 use crate::core::refusals::expand_refusal_reasons;
 
 impl State {

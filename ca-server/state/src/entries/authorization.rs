@@ -1,15 +1,12 @@
-//! Which agent may serve which entry.
+//! Decides which agent may serve which entry.
 //!
-//! Responsible for: walking from an agent down to its entries, from an entry up
-//! to its agents, and deciding about one pair.
-//! Always holds: an entry is under an agent when its parent is the agent, or a
-//! node alias that covers the agent (an entry whose parent is the servers' ID
-//! and whose selectors the agent's node all has), or an entry that is itself
-//! under the agent; at most [`ENTRY_DEPTH_MAX`] steps. An entry that has expired leads
-//! nowhere from that instant, whether it was pruned yet or not. All three walks
-//! agree, but that the one up to the agents counts expired entries too. Work is
-//! proportional to what is found, never to all entries.
-//! Not here: selectors of workloads (the agent matches those).
+//! An agent may serve an entry whose parent is the agent, a node alias that covers the agent, or another entry that the
+//! agent may serve, up to a depth of [`ENTRY_DEPTH_MAX`]. A node alias is an entry whose parent is the servers' ID, and
+//! it covers the nodes that have all its selectors. An expired entry authorizes nothing, even before it is pruned.
+//!
+//! The walk from an agent to its entries, the walk from an entry to its agents and the check of one pair agree, except
+//! that the walk to the agents includes expired entries. Their cost is proportional to the result, not to the number of
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
 //! Recent changes to entries and agents, each with the value that it replaced.
 //!
-//! The log lets [`EntryGraph`](crate::entries::entry_graph::EntryGraph) read the state as it was at an earlier position. It is
+//! The log lets [`EntryGraph`](super::entry_graph::EntryGraph) read the state as it was at an earlier position. It is
 //! indexed, so a reader pays for the changes that concern it and not for all of them. It is local to the process: it
 //! is not in snapshots, and `apply()` never decides by it.
 

@@ -253,7 +253,7 @@ impl State {
             return Err(CommandRefusal::spent_tokens_full(SPENT_TOKENS_MAX));
         }
         let entry = self.entry_at_revision(&body.entry_id, body.entry_revision, now)?;
-        self.check_quorum_for_entry(now, &entry.id)?;
+        self.check_witness_quorum_for_entry(now, &entry.id)?;
         let shown = parse_shown(&body.selectors)?;
         let is_below = entry.parent_id.token_issuer() == Some(&*issuer.name);
         if !is_below || !issuer.platform.admits(&entry.selectors, &shown) {
@@ -324,7 +324,7 @@ impl State {
             let detail = "the token was exchanged for another key";
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
-        self.check_quorum_for_entry(now, &entry.id)?;
+        self.check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         let ttl = match intent.kind() {
             Kind::X509 => policy.x509_svid_ttl_for(entry.x509_svid_ttl),

@@ -86,7 +86,7 @@ impl State {
             let detail = format!("entry {} is not under the node of {agent}", entry.id);
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
-        self.check_quorum_for_entry(now, &entry.id)?;
+        self.check_witness_quorum_for_entry(now, &entry.id)?;
         let policy = self.require_ttl_policy()?;
         Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
     }

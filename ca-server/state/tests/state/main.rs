@@ -22,7 +22,6 @@ mod cluster_trust;
 mod commands;
 mod compliance;
 mod delegations;
-mod dependencies;
 mod entries;
 mod epoch;
 mod escalation;

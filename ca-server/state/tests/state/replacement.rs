@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::raft::v1::{
     TaintAuthority, WrapDataKey, acknowledge_bundle::Acknowledgement,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState, WrappedDataKey};
-use mintmark_state::rotation::{RotationStep, TAINTED_SVID_SPREAD_MIN, due_steps};
+use mintmark_state::rotation::{RotationStep, SVID_REPLACEMENT_PERIOD_MIN, due_steps};
 use mintmark_state::testing::*;
 use mintmark_state::{DataKeyStep, FORMAT_AUTHORITY_REPLACEMENT, ReplacementPhase, State};
 
@@ -119,7 +119,7 @@ fn an_authority_is_revoked_only_when_nobody_holds_anything_that_it_signed() {
 
     let taint = RotationStep::Taint {
         id: "x0".into(),
-        spread: TAINTED_SVID_SPREAD_MIN,
+        spread: SVID_REPLACEMENT_PERIOD_MIN,
     };
     assert_eq!(due(&cluster), std::slice::from_ref(&taint));
     take(&mut cluster, &taint, 0);

@@ -9,8 +9,9 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RevokeJoinToken};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken};
 
-use super::{AGENT_ID_SELECTOR, join_token_leaf_subject};
+use super::join_token_leaf_subject;
 use crate::State;
+use crate::agents::AGENT_ID_SELECTOR;
 use crate::agents::pending_agents::name_of_token;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
 use crate::core::refusals::{CommandRefusal, Decision};

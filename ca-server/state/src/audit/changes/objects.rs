@@ -27,15 +27,6 @@ pub(crate) fn selector_text(selector: &Selector) -> String {
     format!("{}:{}", selector.kind, selector.value)
 }
 
-/// Joins selectors on one line. Those with spaces or quotes are quoted, so that one cannot pass for several.
-pub(crate) fn selector_list(selectors: impl Iterator<Item = String>, separator: &str) -> String {
-    let quoted = selectors.map(|text| match text.contains([' ', '"']) {
-        true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
-        false => text,
-    });
-    quoted.collect::<Vec<_>>().join(separator)
-}
-
 pub(crate) fn entry_fields(entry: &Entry) -> Fields {
     let Entry {
         // The ID is the subject of the change, and `apply()` assigns the other two.

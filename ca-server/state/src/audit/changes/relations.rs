@@ -9,8 +9,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::FieldChange;
 use sha2::{Digest as _, Sha256};
 
-use super::Fields;
-use super::objects::selector_list;
+use super::{Fields, selector_list};
 use crate::State;
 use crate::agents::join_tokens::join_token_leaf_subject;
 use crate::governance::privilege::{Gain, Holder, Privilege, Target};

@@ -26,9 +26,8 @@ use sha2::{Digest as _, Sha256};
 use super::decode_action;
 use super::diff_text::change_lines;
 use crate::audit::changes::Fields;
-use crate::audit::changes::objects::{
-    entry_fields, foreign_authority_fields, selector_list, selector_text,
-};
+use crate::audit::changes::objects::{entry_fields, foreign_authority_fields, selector_text};
+use crate::audit::changes::selector_list;
 use crate::core::command::reviewed;
 use crate::{authority_kind_name, to_key_values, witness_mode_name};
 

@@ -11,7 +11,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::METHOD;
 
 use crate::State;
-use crate::agents::join_tokens::AGENT_ID_SELECTOR;
+use crate::agents::AGENT_ID_SELECTOR;
 
 /// Stands for any agent that attests with an SVID. No real agent has this path.
 const ANY_EXCHANGED_AGENT: &str = "/spire/agent/x509pop";
