@@ -2,7 +2,7 @@
 #![allow(clippy::print_stdout, reason = "an example")]
 
 use anyhow::Context;
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use tokio::io::AsyncReadExt;
 
 #[tokio::main]
@@ -12,7 +12,7 @@ async fn main() -> anyhow::Result<()> {
         .with_writer(std::io::stderr)
         .init();
     let address = std::env::args().nth(1).context("usage: orders ADDRESS")?;
-    let web = Peers::only("spiffe://demo.test/web".parse()?);
+    let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
     let source = X509Source::from_env().await?;
     let mut server = source.mutual_tls(web).connect(address).await?;
     let mut greeting = String::new();

@@ -11,7 +11,7 @@
 #![allow(clippy::print_stdout, reason = "an example")]
 
 use hyper_util::rt::TokioIo;
-use mintmark_workload_api::{Peers, SpiffeId, X509Source};
+use mintmark_workload_api::{AllowedPeers, SpiffeId, X509Source};
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -38,7 +38,7 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
-    let web = Peers::only("spiffe://demo.test/web".parse()?);
+    let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
     let tls = source.mutual_tls(web).protocols(["h2"]);
     // Called for each new connection.
     let connector = tower::service_fn(move |_| {
@@ -56,7 +56,7 @@ async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
 }
 
 async fn serve(source: X509Source, address: String) -> anyhow::Result<()> {
-    let orders = Peers::only("spiffe://demo.test/orders".parse()?);
+    let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
     let clients = source
         .mutual_tls(orders)
         .protocols(["h2"])

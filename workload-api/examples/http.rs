@@ -15,7 +15,7 @@ use axum::extract::ConnectInfo;
 use axum::extract::connect_info::Connected;
 use axum::routing::get;
 use axum::serve::{IncomingStream, Listener as AxumListener};
-use mintmark_workload_api::{Connection, Listener, Peers, SpiffeId, X509Source};
+use mintmark_workload_api::{AllowedPeers, Connection, Listener, SpiffeId, X509Source};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
 }
 
 async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
-    let web = Peers::only("spiffe://demo.test/web".parse()?);
+    let web = AllowedPeers::only("spiffe://demo.test/web".parse()?);
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(source.mutual_tls(web).client_config()?)
         .build()?;
@@ -46,7 +46,7 @@ async fn ask(source: X509Source, address: String) -> anyhow::Result<()> {
 }
 
 async fn serve(source: X509Source, address: String) -> anyhow::Result<()> {
-    let orders = Peers::only("spiffe://demo.test/orders".parse()?);
+    let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
     let clients = source.mutual_tls(orders).listen(address).await?;
     let app = Router::new().route("/", get(hello));
     let service = app.into_make_service_with_connect_info::<Client>();

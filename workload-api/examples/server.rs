@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "an example")]
 
 use anyhow::Context;
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use tokio::io::AsyncWriteExt;
 
 #[tokio::main]
@@ -12,7 +12,7 @@ async fn main() -> anyhow::Result<()> {
         .with_writer(std::io::stderr)
         .init();
     let address = std::env::args().nth(1).context("usage: web ADDRESS")?;
-    let orders = Peers::only("spiffe://demo.test/orders".parse()?);
+    let orders = AllowedPeers::only("spiffe://demo.test/orders".parse()?);
     let source = X509Source::from_env().await?;
     let mut clients = source.mutual_tls(orders).listen(address).await?;
     while let Some(mut client) = clients.accept().await {

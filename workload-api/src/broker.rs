@@ -7,9 +7,9 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use mintmark_workload_api::broker::{Broker, WorkloadReference};
 //! use mintmark_workload_api::source::Settings;
-//! use mintmark_workload_api::{Peers, X509Source};
+//! use mintmark_workload_api::{AllowedPeers, X509Source};
 //!
-//! let agent = Peers::only("spiffe://example.org/spire/agent/join_token/node-1".parse()?);
+//! let agent = AllowedPeers::only("spiffe://example.org/spire/agent/join_token/node-1".parse()?);
 //! let broker = Broker::new(X509Source::from_env().await?, agent, None)?;
 //! let workload = broker.workload(WorkloadReference::process(4711)?)?;
 //! let identity = X509Source::start(Settings::new(workload)).await?;
@@ -37,7 +37,7 @@ use crate::client::Client;
 use crate::connector::{Connecting, Connector};
 use crate::endpoint::EndpointError;
 use crate::error::ClientError;
-use crate::peers::Peers;
+use crate::peers::AllowedPeers;
 use crate::source::x509::X509Source;
 
 pub mod endpoint;
@@ -55,7 +55,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Broker {
     own_svid_source: X509Source,
-    allowed_agents: Peers,
+    allowed_agents: AllowedPeers,
     endpoint: BrokerEndpoint,
     refused: LastRefusedSerial,
 }
@@ -70,7 +70,7 @@ impl Broker {
     /// If the address is missing or invalid.
     pub fn new(
         own_svid_source: X509Source,
-        allowed_agents: Peers,
+        allowed_agents: AllowedPeers,
         address: Option<&str>,
     ) -> Result<Self, EndpointError> {
         Ok(Self {

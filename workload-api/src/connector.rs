@@ -29,16 +29,19 @@ impl Connector for Endpoint {
 /// network that encrypts its traffic.
 ///
 /// ```
-/// use mintmark_workload_api::connector::Unencrypted;
+/// use mintmark_workload_api::connector::UnencryptedConnector;
 /// use mintmark_workload_api::source::Settings;
 ///
-/// let settings = Settings::new(Unencrypted("tcp://192.0.2.1:8000".parse()?));
+/// let settings = Settings::new(UnencryptedConnector("tcp://192.0.2.1:8000".parse()?));
 /// # Ok::<(), mintmark_workload_api::endpoint::EndpointError>(())
 /// ```
 #[derive(Debug, Clone)]
-pub struct Unencrypted(pub Endpoint);
+pub struct UnencryptedConnector(pub Endpoint);
 
-impl Connector for Unencrypted {
+/// The name of [`UnencryptedConnector`] in release 0.3.
+pub use self::UnencryptedConnector as Unencrypted;
+
+impl Connector for UnencryptedConnector {
     fn connect(&self) -> Connecting<'_> {
         Box::pin(Client::connect_unencrypted(&self.0))
     }

@@ -13,7 +13,7 @@ use mintmark_identity::svid::x509::verify::X509SvidError;
 use mintmark_identity::tls::TlsConfigError;
 
 use crate::endpoint::EndpointError;
-use crate::peers::Peers;
+use crate::peers::AllowedPeers;
 
 /// A failed call to the Workload API.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub enum ClientError {
     },
     /// The address is remote, so private keys would cross the network in plaintext. Do not retry: use the local agent
     /// or a local tunnel. If the network encrypts its traffic, connect with
-    /// [`Unencrypted`](crate::connector::Unencrypted).
+    /// [`UnencryptedConnector`](crate::connector::UnencryptedConnector).
     #[error("{endpoint} is on another machine, and private keys would travel unencrypted")]
     NotLocal {
         /// The rejected address.
@@ -238,7 +238,7 @@ pub enum Error {
         /// The identity that the server presented.
         found: SpiffeId,
         /// Identities that were allowed.
-        expected: Peers,
+        expected: AllowedPeers,
     },
     /// The TLS library rejected the configuration. This does not happen in practice.
     #[error("cannot use TLS")]

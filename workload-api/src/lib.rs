@@ -33,6 +33,8 @@ pub use rustls;
 
 pub use crate::error::Error;
 pub use crate::mutual_tls::{Connection, Listener, MutualTls};
-pub use crate::peers::Peers;
+pub use crate::peers::AllowedPeers;
+/// The name of [`AllowedPeers`] in release 0.3.
+pub use crate::peers::AllowedPeers as Peers;
 pub use crate::source::jwt::JwtSource;
 pub use crate::source::x509::X509Source;

@@ -23,7 +23,7 @@ use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio_rustls::TlsConnector;
 
 use crate::error::Error;
-use crate::peers::Peers;
+use crate::peers::AllowedPeers;
 use crate::source::x509::X509Source;
 
 mod connection;
@@ -39,9 +39,9 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// use mintmark_workload_api::{Peers, X509Source};
+/// use mintmark_workload_api::{AllowedPeers, X509Source};
 ///
-/// let web = Peers::only("spiffe://example.org/web".parse()?);
+/// let web = AllowedPeers::only("spiffe://example.org/web".parse()?);
 /// let tls = X509Source::from_env().await?.mutual_tls(web);
 /// let connection = tls.connect("web.example.org:8443").await?;
 /// // Or, for a library that opens connections itself:
@@ -52,14 +52,14 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct MutualTls {
     source: X509Source,
-    peers: Peers,
+    peers: AllowedPeers,
     protocols: Vec<Vec<u8>>,
 }
 
 impl X509Source {
     /// Sets up mutual TLS that presents this source's identity and accepts only `peers`.
     #[must_use]
-    pub fn mutual_tls(&self, peers: Peers) -> MutualTls {
+    pub fn mutual_tls(&self, peers: AllowedPeers) -> MutualTls {
         MutualTls {
             source: self.clone(),
             peers,
@@ -193,7 +193,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
 }
 
 /// Logs rejected peers, because the errors of libraries that use our configurations do not identify them.
-fn log_refusal(peers: &Peers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
+fn log_refusal(peers: &AllowedPeers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
     let peers = peers.clone();
     move |id| tracing::warn!(peer = %id, admitted = %peers, "a peer is refused: it has a valid identity that is not admitted")
 }

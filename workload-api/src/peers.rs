@@ -1,6 +1,6 @@
 //! The allowlist of peers for a connection.
 //!
-//! [`Peers`] denies by default, and allows a whole trust domain only when told to explicitly. It is consulted after the
+//! [`AllowedPeers`] denies by default, and allows a whole trust domain only when told to explicitly. It is consulted after the
 //! peer's certificate has been verified.
 
 use std::collections::BTreeSet;
@@ -13,26 +13,26 @@ use mintmark_identity::trust_domain::TrustDomain;
 /// The identities that are allowed on the other end of a connection.
 ///
 /// ```
-/// use mintmark_workload_api::Peers;
+/// use mintmark_workload_api::AllowedPeers;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let (web, orders) = ("spiffe://example.org/web".parse()?, "spiffe://example.org/orders".parse()?);
-/// let both = Peers::any_of([web, orders]);
+/// let both = AllowedPeers::any_of([web, orders]);
 /// assert!(both.admits(&"spiffe://example.org/web".parse()?));
 /// assert!(!both.admits(&"spiffe://example.org/web/admin".parse()?));
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peers(AllowedPeers);
+pub struct AllowedPeers(Allowlist);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum AllowedPeers {
+enum Allowlist {
     Ids(BTreeSet<SpiffeId>),
     MembersOf(TrustDomain),
 }
 
-impl Peers {
+impl AllowedPeers {
     /// Allows only this identity.
     #[must_use]
     pub fn only(id: SpiffeId) -> Self {
@@ -42,21 +42,21 @@ impl Peers {
     /// Allows each of these identities. An empty list allows none.
     #[must_use]
     pub fn any_of(ids: impl IntoIterator<Item = SpiffeId>) -> Self {
-        Self(AllowedPeers::Ids(ids.into_iter().collect()))
+        Self(Allowlist::Ids(ids.into_iter().collect()))
     }
 
     /// Allows every identity in this trust domain.
     #[must_use]
     pub const fn members_of(trust_domain: TrustDomain) -> Self {
-        Self(AllowedPeers::MembersOf(trust_domain))
+        Self(Allowlist::MembersOf(trust_domain))
     }
 
     /// Returns true if this identity is allowed.
     #[must_use]
     pub fn admits(&self, id: &SpiffeId) -> bool {
         match &self.0 {
-            AllowedPeers::Ids(ids) => ids.contains(id),
-            AllowedPeers::MembersOf(trust_domain) => id.is_member_of(trust_domain),
+            Allowlist::Ids(ids) => ids.contains(id),
+            Allowlist::MembersOf(trust_domain) => id.is_member_of(trust_domain),
         }
     }
 
@@ -77,18 +77,18 @@ impl Peers {
     }
 }
 
-impl fmt::Display for Peers {
+impl fmt::Display for AllowedPeers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            AllowedPeers::Ids(ids) if ids.is_empty() => f.write_str("nobody"),
-            AllowedPeers::Ids(ids) => {
+            Allowlist::Ids(ids) if ids.is_empty() => f.write_str("nobody"),
+            Allowlist::Ids(ids) => {
                 for (index, id) in ids.iter().enumerate() {
                     let between = if index == 0 { "" } else { " or " };
                     write!(f, "{between}{id}")?;
                 }
                 Ok(())
             }
-            AllowedPeers::MembersOf(trust_domain) => {
+            Allowlist::MembersOf(trust_domain) => {
                 write!(f, "a member of trust domain {trust_domain}")
             }
         }
@@ -113,10 +113,10 @@ mod tests {
             "spiffe://example.org",
             "spiffe://partner.test/web",
         ];
-        let only = Peers::only(web.clone());
-        let members = Peers::members_of(web.trust_domain().clone());
+        let only = AllowedPeers::only(web.clone());
+        let members = AllowedPeers::members_of(web.trust_domain().clone());
         assert!(only.admits(&web) && members.admits(&web));
-        assert!(!Peers::any_of([]).admits(&web));
+        assert!(!AllowedPeers::any_of([]).admits(&web));
         for other in others.map(id) {
             assert!(!only.admits(&other), "{other}");
         }
@@ -127,10 +127,10 @@ mod tests {
     #[test]
     fn peers_are_printed_as_a_sentence_names_them() {
         let (a, b) = (id("spiffe://example.org/a"), id("spiffe://example.org/b"));
-        let members = Peers::members_of(a.trust_domain().clone());
-        assert_eq!(Peers::any_of([]).to_string(), "nobody");
-        assert_eq!(Peers::only(a.clone()).to_string(), a.to_string());
-        let both = Peers::any_of([b, a]).to_string();
+        let members = AllowedPeers::members_of(a.trust_domain().clone());
+        assert_eq!(AllowedPeers::any_of([]).to_string(), "nobody");
+        assert_eq!(AllowedPeers::only(a.clone()).to_string(), a.to_string());
+        let both = AllowedPeers::any_of([b, a]).to_string();
         assert_eq!(both, "spiffe://example.org/a or spiffe://example.org/b");
         assert_eq!(members.to_string(), "a member of trust domain example.org");
     }

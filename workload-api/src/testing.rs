@@ -1,7 +1,7 @@
 //! A fake agent for application tests, which needs no daemon, cluster or registration entries.
 //!
 //! ```
-//! use mintmark_workload_api::Peers;
+//! use mintmark_workload_api::AllowedPeers;
 //! use mintmark_workload_api::testing::FakeTrustDomain;
 //!
 //! #[tokio::main]
@@ -10,9 +10,9 @@
 //!     let domain = FakeTrustDomain::new("example.org");
 //!     let (web, orders) = (domain.agent(&["/web"]), domain.agent(&["/orders"]));
 //!
-//!     let clients = Peers::only(domain.spiffe_id("/orders"));
+//!     let clients = AllowedPeers::only(domain.spiffe_id("/orders"));
 //!     let mut clients = web.source().await.mutual_tls(clients).listen("127.0.0.1:0").await?;
-//!     let servers = Peers::only(domain.spiffe_id("/web"));
+//!     let servers = AllowedPeers::only(domain.spiffe_id("/web"));
 //!     let tls = orders.source().await.mutual_tls(servers);
 //!     let server = tls.connect(clients.local_addr()).await?;
 //!     assert_eq!(server.peer().path(), "/web");

@@ -186,7 +186,7 @@ mod tests {
     use tokio::net::TcpSocket;
 
     use super::*;
-    use crate::Peers;
+    use crate::AllowedPeers;
     use crate::testing::FakeTrustDomain;
 
     async fn from(host: [u8; 4], to: SocketAddr) -> TcpStream {
@@ -200,7 +200,7 @@ mod tests {
         let domain = FakeTrustDomain::new("example.org");
         let agent = domain.agent(&["/web"]);
         let source = agent.source().await;
-        let tls = source.mutual_tls(Peers::members_of(domain.name.clone()));
+        let tls = source.mutual_tls(AllowedPeers::members_of(domain.name.clone()));
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
         let (sender, mut ready) = mpsc::channel(1);

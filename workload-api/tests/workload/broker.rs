@@ -14,7 +14,7 @@ use mintmark_workload_api::error::{ClientError, SourceError};
 use mintmark_workload_api::source::bundles::BundleSource;
 use mintmark_workload_api::source::{Event, Settings};
 use mintmark_workload_api::testing::{Answer, FakeAgent, FakeTrustDomain};
-use mintmark_workload_api::{Audience, JwtSource, Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, Audience, JwtSource, X509Source};
 use tonic::Status;
 
 use crate::fake_broker_api::FakeBrokerApi;
@@ -45,9 +45,9 @@ impl BrokerTest {
         let agent = domain.agent(&["/agent"]);
         let own = domain.agent(&["/broker"]);
         let api = FakeBrokerApi::default();
-        let members = Peers::members_of(domain.name.clone());
+        let members = AllowedPeers::members_of(domain.name.clone());
         let address = api.start(&agent, members).await;
-        let peers = Peers::only(domain.spiffe_id("/agent"));
+        let peers = AllowedPeers::only(domain.spiffe_id("/agent"));
         let broker = Broker::new(own.source().await, peers, Some(&address)).unwrap();
         let test = Self {
             partner: FakeTrustDomain::new("partner.test"),
@@ -164,9 +164,9 @@ async fn bre_14_an_svid_that_was_refused_is_not_shown_again() {
 async fn bre_n3_whoever_answers_in_place_of_the_agent_is_not_believed() {
     let test = BrokerTest::new().await;
     let impostor = test.domain.agent(&["/impostor"]);
-    let members = Peers::members_of(test.domain.name.clone());
+    let members = AllowedPeers::members_of(test.domain.name.clone());
     let address = test.api.start(&impostor, members).await;
-    let agent = Peers::only(test.domain.spiffe_id("/agent"));
+    let agent = AllowedPeers::only(test.domain.spiffe_id("/agent"));
     let broker = Broker::new(test.own.source().await, agent, Some(&address)).unwrap();
     let workload = broker.workload(WorkloadReference::process(one()).unwrap());
     let settings = Settings {
@@ -207,7 +207,7 @@ async fn bra_14_a_process_id_does_not_leave_the_machine() {
         ("tcp://192.0.2.1:8443", false),
         ("tcp://agent.example.org:8443", false),
     ] {
-        let agent = Peers::only(test.domain.spiffe_id("/agent"));
+        let agent = AllowedPeers::only(test.domain.spiffe_id("/agent"));
         let broker = Broker::new(test.own.source().await, agent, Some(address)).unwrap();
         let asked = broker.workload(process()).map(|_| ());
         let expected = is_here.then_some(()).ok_or(EndpointError::OtherMachine);
@@ -233,9 +233,9 @@ async fn bra_27_39_40_51_59_60_each_workload_trusts_whom_its_own_bundles_name() 
 async fn bra_28_a_proxy_between_two_of_its_workloads_uses_the_identity_of_each_on_its_side() {
     let test = BrokerTest::new().await;
     let (from, to) = (test.x509(one()).await, test.x509(two()).await);
-    let callers = Peers::only(test.domain.spiffe_id("/one"));
+    let callers = AllowedPeers::only(test.domain.spiffe_id("/one"));
     let mut server = to.mutual_tls(callers).listen("127.0.0.1:0").await.unwrap();
-    let client = from.mutual_tls(Peers::only(test.domain.spiffe_id("/two")));
+    let client = from.mutual_tls(AllowedPeers::only(test.domain.spiffe_id("/two")));
     let address = server.local_addr();
     let (connected, accepted) = tokio::join!(client.connect(address), server.accept());
     assert_eq!(connected.unwrap().peer(), &test.domain.spiffe_id("/two"));

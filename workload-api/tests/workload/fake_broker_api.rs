@@ -14,7 +14,7 @@ use mintmark_proto::spiffe::workload::{
 };
 use mintmark_workload_api::SpiffeId;
 use mintmark_workload_api::testing::{Answer, FakeAgent, FakeApi};
-use mintmark_workload_api::{Listener, Peers};
+use mintmark_workload_api::{AllowedPeers, Listener};
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
@@ -40,7 +40,7 @@ pub struct FakeBrokerApi {
 
 impl FakeBrokerApi {
     /// Serves with the identity of an agent, for everybody in its trust domain. Returns the address.
-    pub async fn start(&self, agent: &FakeAgent, peers: Peers) -> String {
+    pub async fn start(&self, agent: &FakeAgent, peers: AllowedPeers) -> String {
         let tls = agent.source().await.mutual_tls(peers).protocols(["h2"]);
         let clients: Listener = tls.listen("127.0.0.1:0").await.unwrap();
         let address = format!("tcp://{}", clients.local_addr());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mintmark_workload_api::error::SourceError;
 use mintmark_workload_api::testing::{FakeAgent, FakeTrustDomain};
-use mintmark_workload_api::{Connection, Error, JwtSource, Listener, Peers};
+use mintmark_workload_api::{AllowedPeers, Connection, Error, JwtSource, Listener};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const ANY_PORT: &str = "127.0.0.1:0";
@@ -14,7 +14,7 @@ fn domain() -> FakeTrustDomain {
 }
 
 /// A server that admits the client with this path.
-async fn server(agent: &FakeAgent, client: Peers) -> Listener {
+async fn server(agent: &FakeAgent, client: AllowedPeers) -> Listener {
     let tls = agent.source().await.mutual_tls(client);
     tls.listen(ANY_PORT).await.unwrap()
 }
@@ -37,11 +37,11 @@ async fn read(connection: Result<Connection, Error>) -> std::io::Result<String> 
 async fn a_server_and_a_client_that_name_each_other_talk_and_know_who_it_is() {
     let domain = domain();
     let (web, orders) = (domain.agent(&["/web"]), domain.agent(&["/orders"]));
-    let clients = server(&web, Peers::only(domain.spiffe_id("/orders"))).await;
+    let clients = server(&web, AllowedPeers::only(domain.spiffe_id("/orders"))).await;
     let address = clients.local_addr();
     tokio::spawn(greet(clients));
     let source = orders.source().await;
-    let tls = source.mutual_tls(Peers::only(domain.spiffe_id("/web")));
+    let tls = source.mutual_tls(AllowedPeers::only(domain.spiffe_id("/web")));
     let connection = tls.connect(address).await;
     assert_eq!(
         connection.as_ref().unwrap().peer(),
@@ -57,9 +57,9 @@ async fn a_server_and_a_client_that_name_each_other_talk_and_know_who_it_is() {
 async fn a_client_says_who_answered_in_place_of_the_server_that_it_wants() {
     let domain = domain();
     let (other, orders) = (domain.agent(&["/other"]), domain.agent(&["/orders"]));
-    let clients = server(&other, Peers::members_of(domain.name.clone())).await;
+    let clients = server(&other, AllowedPeers::members_of(domain.name.clone())).await;
     let source = orders.source().await;
-    let tls = source.mutual_tls(Peers::only(domain.spiffe_id("/web")));
+    let tls = source.mutual_tls(AllowedPeers::only(domain.spiffe_id("/web")));
     let error = tls.connect(clients.local_addr()).await.unwrap_err();
     let said = error.to_string();
     let expected = "answers as spiffe://example.org/other, but must be spiffe://example.org/web";
@@ -70,10 +70,10 @@ async fn a_client_says_who_answered_in_place_of_the_server_that_it_wants() {
 async fn a_client_that_is_not_admitted_is_told_so_and_the_server_goes_on() {
     let domain = domain();
     let (web, orders) = (domain.agent(&["/web"]), domain.agent(&["/orders"]));
-    let clients = server(&web, Peers::only(domain.spiffe_id("/orders"))).await;
+    let clients = server(&web, AllowedPeers::only(domain.spiffe_id("/orders"))).await;
     let address = clients.local_addr();
     tokio::spawn(greet(clients));
-    let members = Peers::members_of(domain.name.clone());
+    let members = AllowedPeers::members_of(domain.name.clone());
     let stranger = domain.agent(&["/stranger"]).source().await;
     let refused = read(stranger.mutual_tls(members.clone()).connect(address).await).await;
     let refused = refused.unwrap_err();
@@ -97,12 +97,12 @@ async fn a_client_that_is_not_admitted_is_told_so_and_the_server_goes_on() {
 async fn a_client_that_never_speaks_keeps_nobody_waiting() {
     let domain = domain();
     let (web, orders) = (domain.agent(&["/web"]), domain.agent(&["/orders"]));
-    let clients = server(&web, Peers::members_of(domain.name.clone())).await;
+    let clients = server(&web, AllowedPeers::members_of(domain.name.clone())).await;
     let address = clients.local_addr();
     tokio::spawn(greet(clients));
     let _silent = tokio::net::TcpStream::connect(address).await.unwrap();
     let tls = orders.source().await;
-    let tls = tls.mutual_tls(Peers::members_of(domain.name.clone()));
+    let tls = tls.mutual_tls(AllowedPeers::members_of(domain.name.clone()));
     assert!(read(tls.connect(address).await).await.is_ok());
 }
 
@@ -110,11 +110,11 @@ async fn a_client_that_never_speaks_keeps_nobody_waiting() {
 async fn connections_use_the_latest_svid_and_none_once_it_is_withdrawn() {
     let domain = domain();
     let (web, orders) = (domain.agent(&["/web"]), domain.agent(&["/orders"]));
-    let clients = server(&web, Peers::members_of(domain.name.clone())).await;
+    let clients = server(&web, AllowedPeers::members_of(domain.name.clone())).await;
     let address = clients.local_addr();
     tokio::spawn(greet(clients));
     let source = orders.source().await;
-    let tls = source.mutual_tls(Peers::only(domain.spiffe_id("/web")));
+    let tls = source.mutual_tls(AllowedPeers::only(domain.spiffe_id("/web")));
     let mut events = source.watch();
     events.next().await;
     orders.give(&["/billing"]);
@@ -139,11 +139,11 @@ async fn connections_use_the_latest_svid_and_none_once_it_is_withdrawn() {
 async fn a_process_with_several_identities_shows_the_one_with_the_hint_that_it_names() {
     let domain = domain();
     let agent = domain.agent(&["/web", "/orders"]);
-    let clients = server(&agent, Peers::members_of(domain.name.clone())).await;
+    let clients = server(&agent, AllowedPeers::members_of(domain.name.clone())).await;
     let address = clients.local_addr();
     tokio::spawn(greet(clients));
     let orders = agent.source().await.with_hint("orders").await.unwrap();
-    let tls = orders.mutual_tls(Peers::only(domain.spiffe_id("/web")));
+    let tls = orders.mutual_tls(AllowedPeers::only(domain.spiffe_id("/web")));
     let greeting = read(tls.connect(address).await).await.unwrap();
     assert_eq!(greeting, "hello, spiffe://example.org/orders");
     // An identity that is gone is not replaced by another.
@@ -160,7 +160,7 @@ async fn a_process_with_several_identities_shows_the_one_with_the_hint_that_it_n
 async fn nobody_there_is_said_with_the_address() {
     let domain = domain();
     let source = domain.agent(&["/web"]);
-    let tls = source.source().await.mutual_tls(Peers::any_of([]));
+    let tls = source.source().await.mutual_tls(AllowedPeers::any_of([]));
     let clients = tls.listen(ANY_PORT).await.unwrap();
     let address = clients.local_addr();
     let taken = tls.listen(address).await.unwrap_err().to_string();
