@@ -77,7 +77,7 @@ fn parse() -> Result<Cli, clap::Error> {
     let is_asked_for = |argument| is_from(argument, ValueSource::CommandLine);
     #[cfg(feature = "daemons")]
     if matches!(cli.command, Command::Dev(_)) && is_asked_for("server") {
-        let what = "`mintmark dev` goes to no server; --servers says how many it starts";
+        let what = "`mintmark dev` does not connect to a server; --servers sets how many it starts";
         return Err(command.error(ErrorKind::UnknownArgument, what));
     }
     let connect = &mut cli.global.args;
@@ -253,8 +253,8 @@ async fn run(cli: Cli) -> Result<u8, Failure> {
         Command::Context(args) => command::context::run(args, context).await,
         Command::Relay(args) => command::relay::run(args, context).await,
         Command::Version => command::version::run(context),
-        Command::Completions(args) => command::completions::run(&args, context),
-        Command::Man(args) => command::man::run(&args, context),
+        Command::Completions(args) => command::completions::run(&args, args::command(), context),
+        Command::Man(args) => command::man::run(&args, args::command(), context),
     }
     .map(|()| 0)
 }

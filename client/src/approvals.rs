@@ -102,7 +102,7 @@ pub async fn get_request(
     let found = send_request("read the request", asked).await;
     found.map_err(|failure| match failure.exit() {
         Exit::NotFound => {
-            failure.with_next_step("see what there is with `mintmark request list --all`")
+            failure.with_next_step("list the requests with `mintmark request list --all`")
         }
         _ => failure,
     })
@@ -131,7 +131,7 @@ pub async fn wait_for_approval(
                 (told, failures) = (Some(approvals), 0);
             }
             Err(failure) if failure.exit() == Exit::Denied || failures >= FAILURES_MAX => {
-                let what = format!("nobody says what became of request {id}");
+                let what = format!("cannot determine the outcome of request {id}");
                 let next = format!(
                     "see `mintmark request show {id}`, and repeat the command only if it is not `done`"
                 );
@@ -163,7 +163,7 @@ fn invitation(request: &ActionRequest) -> String {
         ),
     };
     format!(
-        "{until}:\n\n  mintmark request approve {id}\n\nThis command then continues by itself. Ctrl-C ends only the command; \
+        "{until}:\n\n  mintmark request approve {id}\n\nThis command then continues automatically. Ctrl-C ends only the command; \
          `mintmark request deny {id}` withdraws the request."
     )
 }

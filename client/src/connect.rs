@@ -34,13 +34,13 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size: a maximum-size request plus the server's additions.
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Flags and variables that say where the daemons are.
+/// Flags and variables that locate the daemons.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConnectArgs {
     /// Set by `mintmark import`, whose changes the servers apply with limited rights.
     #[arg(skip)]
     pub import: Option<Import>,
-    /// Directory that `mintmark dev --dir DIR` or `mintmark init --dir DIR` made.
+    /// Directory created by `mintmark dev --dir DIR` or `mintmark init --dir DIR`.
     #[arg(
         long = "mintmark-dir",
         global = true,
@@ -50,7 +50,7 @@ pub struct ConnectArgs {
         help_heading = "Connection"
     )]
     pub directory: Option<PathBuf>,
-    /// Private socket of a ca-server.
+    /// Admin socket of a ca-server.
     #[arg(
         long,
         global = true,
@@ -60,7 +60,7 @@ pub struct ConnectArgs {
         help_heading = "Connection"
     )]
     pub server_socket: Option<PathBuf>,
-    /// Private socket of the node agent.
+    /// Admin socket of the node agent.
     #[arg(
         long,
         global = true,
@@ -79,8 +79,8 @@ pub struct ConnectArgs {
         help_heading = "Connection"
     )]
     pub workload_socket: Option<String>,
-    /// API address of a server on another machine, to which the command goes with an X.509-SVID. Separated by commas,
-    /// several are tried in turn.
+    /// API address of a remote server, to which the command authenticates with an X.509-SVID. Separate several with
+    /// commas to try them in turn.
     #[arg(
         id = "server",
         long = "server",
@@ -91,7 +91,7 @@ pub struct ConnectArgs {
         help_heading = "Other clusters"
     )]
     pub servers: Vec<String>,
-    /// Cluster that `mintmark context add` gave this name; `local` is this machine's.
+    /// Context created by `mintmark context add`; `local` selects this machine's cluster.
     #[arg(
         long,
         global = true,
@@ -100,8 +100,8 @@ pub struct ConnectArgs {
         help_heading = "Other clusters"
     )]
     pub context: Option<String>,
-    /// Identity to show there: a directory with svid.pem and svid.key, or the SPIFFE ID of one that the agent gives
-    /// this process.
+    /// Identity to authenticate with: a directory with svid.pem and svid.key, or the SPIFFE ID of an SVID that the
+    /// agent issues to this process.
     #[arg(
         long,
         global = true,
@@ -114,7 +114,7 @@ pub struct ConnectArgs {
     /// Whether the command line names the identity. The environment may name one for some commands only.
     #[arg(skip)]
     pub is_identity_from_flag: bool,
-    /// What is said to those who approve the command.
+    /// The reason shown to approvers.
     #[command(flatten)]
     pub approval: ApprovalArgs,
 }
@@ -170,7 +170,7 @@ impl ConnectArgs {
             Some(id) => {
                 let what = format!("--identity {id} has no effect on this machine's server");
                 Err(Failure::new("MM-3004", Exit::Usage, what)
-                    .with_reason("it says who you are to a cluster elsewhere")
+                    .with_reason("it selects your identity for a remote cluster")
                     .with_next_step("to find something by its SPIFFE ID, use --spiffe-id"))
             }
         }

@@ -64,7 +64,7 @@ impl Failure {
     pub fn output_closed() -> Self {
         Self {
             output_closed: true,
-            ..Self::new("MM-3001", Exit::Failure, "the reader went away")
+            ..Self::new("MM-3001", Exit::Failure, "the output was closed")
         }
     }
 

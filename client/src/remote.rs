@@ -254,7 +254,7 @@ impl From<NoServerReached> for Failure {
 
 /// Returns the error for signing in without a context, in which the session would be stored.
 pub fn no_context_error() -> Failure {
-    let what = "no context says which cluster is meant";
+    let what = "no context is selected";
     Failure::new("MM-3620", Exit::NotFound, what)
         .with_next_step("name one with --context; `mintmark context invite` on a server prints the line that adds it")
 }
@@ -280,7 +280,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         .iter()
         .find(|one| is_server_unverified(&one.status));
     if let Some(ServerFailure { server, status, .. }) = unverified {
-        let what = format!("{server} does not show that it is a server of this trust domain");
+        let what = format!("{server} cannot be authenticated as a server of this trust domain");
         let failure = Failure::new("MM-3623", Exit::Unhealthy, what)
             .with_reason(describe_with_causes(status));
         return NoServerReached {

@@ -37,7 +37,7 @@ const DESCRIPTORS_PER_CONNECTION: u64 = 2;
 /// Raises the open-file limit to the hard limit. Service managers default to 1,024 for the sake of legacy programs.
 pub fn raise_open_files_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
-        let soft = hard.min(platform::OPEN_FILES_MAX).max(soft);
+        let soft = platform::open_files_max(hard).max(soft);
         setrlimit(Resource::RLIMIT_NOFILE, soft, hard)
     });
     if let Err(error) = raised {

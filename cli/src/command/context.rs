@@ -25,7 +25,7 @@ pub enum ContextCommand {
     /// Authenticate a cluster's servers and save the cluster as a named context.
     #[command(after_help = "\
 On a server, `mintmark context invite` prints the whole line, with the trust domain and the pin of its key. Without a pin, the
-servers have to show an SVID that the trust bundle of your own identity verifies. Their pin is remembered from then on.
+servers have to present an SVID that the trust bundle of your own identity verifies. Their pin is remembered from then on.
 
 Example:
   mintmark context add prod --server ca1.example.org --identity ./ops-tls --use")]
@@ -34,7 +34,7 @@ Example:
     #[command(after_help = "\
 Examples:
   mintmark context use prod
-  mintmark context use local        the private socket of this machine's server")]
+  mintmark context use local        the admin socket of this machine's server")]
     Use {
         /// Context name.
         #[arg(value_name = "NAME")]
@@ -142,7 +142,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let name = ContextName::parse(&args.name)?;
     let contexts = Contexts::require_for_user(host)?;
     let given = RemoteCluster::from_addresses(connect)?.ok_or_else(|| {
-        let what = "no server of the cluster is named";
+        let what = "no server address was given";
         Failure::new("MM-3621", Exit::Usage, what).with_next_step(
             "add --server HOST:PORT; on a server, `mintmark context invite` prints the whole line",
         )

@@ -320,7 +320,7 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
         RemoteCluster::from_args_or_context(&context.args, host)?.ok_or_else(no_context_error)?;
     let named = remote.cluster.as_ref().ok_or_else(no_context_error)?;
     let Some(session) = SignInSession::read(named)? else {
-        print_note("nobody is signed in here");
+        print_note("you are not signed in");
         return Ok(());
     };
     // Delete the local session regardless of the servers' response.
@@ -334,7 +334,7 @@ pub async fn logout(context: &Context) -> Result<(), Failure> {
     if let Err(failure) = ended.await {
         let why = failure.reason();
         print_note(&format!(
-            "The session is forgotten here, but the servers were not told, so it ends by itself: {why}"
+            "The local session is deleted, but the servers could not be notified, so it stays valid until it expires: {why}"
         ));
     }
     let signed_out = record! { "signed_out": named.name.as_str() => label("signed out of") };

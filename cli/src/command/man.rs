@@ -8,8 +8,6 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_runtime::disk::{MODE_PARENT_DIRECTORY, MODE_PUBLIC};
 
-use crate::args;
-
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  mintmark man /usr/local/share/man/man1")]
 pub struct ManArgs {
@@ -18,9 +16,9 @@ pub struct ManArgs {
     directory: PathBuf,
 }
 
-pub fn run(args: &ManArgs, context: &Context) -> Result<(), Failure> {
+pub fn run(args: &ManArgs, command: clap::Command, context: &Context) -> Result<(), Failure> {
     context.make_directory(&args.directory, MODE_PARENT_DIRECTORY)?;
-    let mut command = args::command().disable_help_subcommand(true);
+    let mut command = command.disable_help_subcommand(true);
     command.build();
     write(&command, args, context)
 }

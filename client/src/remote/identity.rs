@@ -150,7 +150,7 @@ async fn from_agent(
         fetched.map_err(|e| workload_api_failure("fetch X.509-SVIDs", &e))
     };
     let update = fetching.await.map_err(|failure| {
-        let what = "there is no identity to show to the server";
+        let what = "there is no identity to authenticate with";
         Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(failure.reason())
             .with_next_step("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
@@ -158,7 +158,7 @@ async fn from_agent(
     let chosen = choice.select(&update);
     let chosen = chosen.ok_or_else(|| choice.not_found_error(&update))?;
     of_agent(chosen).map_err(|e| {
-        let what = "the identity that the agent gave cannot be used";
+        let what = "the agent returned an unusable identity";
         Failure::new("MM-3622", Exit::Usage, what).with_cause(&*e)
     })
 }

@@ -206,8 +206,8 @@ async fn renewed(
     host: &Host,
 ) -> Result<SignInSession, Failure> {
     let _lock = lock(cluster.folder().join(LOCK), waits, host).await?;
-    let session =
-        SignInSession::read(cluster)?.ok_or_else(|| session_ended_error("somebody signed out"))?;
+    let session = SignInSession::read(cluster)?
+        .ok_or_else(|| session_ended_error("the session was signed out"))?;
     let identity = session.identity(cluster)?;
     let now = host.clock.now();
     if identity.svid.validity().not_after.since(now) > RENEW_BEFORE {
@@ -278,7 +278,7 @@ async fn next(
     }
     let id_token = tokens.id_token;
     let id_token =
-        id_token.ok_or_else(|| session_ended_error("the provider gives no further ID token"))?;
+        id_token.ok_or_else(|| session_ended_error("the provider returned no new ID token"))?;
     let key = identity.svid.private_key().expose();
     let key = SessionKey::of(SigningKey::from_any_pkcs8(key))?;
     let asked = RenewRequest {
@@ -322,12 +322,13 @@ pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Fai
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let named = remote.and_then(|remote| remote.cluster);
     let named = named.ok_or_else(|| {
-        no_context_error()
-            .with_reason("people approve from their own machines, not at a server's private socket")
+        no_context_error().with_reason(
+            "people approve from their own machines, not through a server's admin socket",
+        )
     })?;
     let session = SignInSession::read(&named)?;
     let session = session.ok_or_else(|| {
-        Failure::new("MM-3631", Exit::Denied, "nobody is signed in here")
+        Failure::new("MM-3631", Exit::Denied, "you are not signed in")
             .with_next_step("mintmark login")
     })?;
     session.identity(&named)
@@ -355,11 +356,11 @@ pub async fn is_session_signed_by_revoked_authority(
 }
 
 pub fn session_ended_error(reason: &str) -> Failure {
-    Failure::new("MM-3631", Exit::Denied, "the sign-in is over").with_reason(reason)
+    Failure::new("MM-3631", Exit::Denied, "the session has ended").with_reason(reason)
 }
 
 pub fn provider_unreachable_error(error: &TokenError) -> Failure {
-    let what = "the identity provider gives no answer";
+    let what = "the identity provider is unreachable";
     Failure::new("MM-3632", Exit::Unavailable, what).with_cause(error)
 }
 

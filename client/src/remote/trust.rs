@@ -104,7 +104,7 @@ pub async fn fetch_unpinned_statement(
     let asked =
         statement::fetch_statement(verified_channel, &*host.entropy, trust_domain, None, (0, 0));
     asked.await.map_err(|e| {
-        let what = "the server does not show its trust-domain key";
+        let what = "the server did not return a valid trust domain key";
         Failure::new("MM-3623", Exit::Unhealthy, what).with_cause(&e)
     })
 }

@@ -16,8 +16,6 @@ pub const URL_OPENER: &str = "xdg-open";
 /// `sun_path` has 108 bytes, including the terminating NUL.
 pub(crate) const SOCKET_PATH_LEN_MAX: usize = 107;
 pub(crate) const LISTEN_BACKLOG_MAX: Backlog = Backlog::MAXALLOWABLE;
-/// The highest soft limit of open files that can be set, apart from the hard limit.
-pub(crate) const OPEN_FILES_MAX: u64 = u64::MAX;
 /// Time since boot, excluding suspend.
 pub(crate) const AWAKE_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 /// Time since boot, including suspend.
@@ -26,6 +24,11 @@ pub(crate) const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 /// Returns the host name. It is read as a file, so that a simulated host can have its own.
 pub(crate) fn host_name(read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {
     String::from_utf8(read(Path::new("/proc/sys/kernel/hostname")).ok()?).ok()
+}
+
+/// Returns the highest soft limit of open files that can be set under this hard limit.
+pub(crate) fn open_files_max(hard: u64) -> u64 {
+    hard
 }
 
 /// Stops other processes of the same user from reading this one's memory.

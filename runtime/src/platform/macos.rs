@@ -16,8 +16,6 @@ pub const URL_OPENER: &str = "/usr/bin/open";
 /// `sun_path` has 104 bytes, including the terminating NUL.
 pub(crate) const SOCKET_PATH_LEN_MAX: usize = 103;
 pub(crate) const LISTEN_BACKLOG_MAX: Backlog = Backlog::MAXCONN;
-/// `OPEN_MAX`. The hard limit is usually infinite, which setrlimit(2) may refuse as a soft limit.
-pub(crate) const OPEN_FILES_MAX: u64 = 10_240;
 /// The clock behind `Instant`.
 pub(crate) const AWAKE_CLOCK: ClockId = ClockId::from_raw(libc::CLOCK_UPTIME_RAW);
 /// Unlike on Linux, the monotonic clocks continue during sleep.
@@ -25,6 +23,11 @@ pub(crate) const BOOT_CLOCK: ClockId = ClockId::from_raw(libc::CLOCK_MONOTONIC_R
 
 pub(crate) fn host_name(_read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {
     nix::unistd::gethostname().ok()?.into_string().ok()
+}
+
+/// The hard limit is usually infinite, but setrlimit(2) may refuse a soft limit above `OPEN_MAX`.
+pub(crate) fn open_files_max(hard: u64) -> u64 {
+    hard.min(10_240)
 }
 
 /// macOS already requires an administrator's authorization to attach a debugger.
