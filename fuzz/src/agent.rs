@@ -1,8 +1,7 @@
-//! What must hold for any bytes that an agent is given by a server.
+//! Properties of the parsers of the messages that an agent receives from servers.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. `node-agent/tests/agent/fuzz_seeds.rs` runs the same functions over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `node-agent/tests/agent/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::trust_domain::TrustDomain;

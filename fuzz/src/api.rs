@@ -1,8 +1,7 @@
-//! What must hold for any bytes that come to a server as a request of its API.
+//! Properties of the parsers of API requests.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. `proto/tests/fuzz_seeds.rs` runs the same functions over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `proto/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
@@ -12,7 +11,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::entry::{
     apply_entry_update, entry_from_create_request, entry_from_spire, entry_to_spire,
-    mask_spire_entry, parse_requested_id,
+    parse_requested_id,
 };
 use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::spire::entry::{BatchUpdateEntryRequest, ListEntriesRequest};
@@ -25,9 +24,9 @@ pub fn api_entry(data: &[u8]) {
     if let Ok(wire) = types::Entry::decode(data) {
         if let Ok(entry) = entry_from_spire(&wire) {
             kept(&entry);
-            let mut shown = entry_to_spire(&entry, None);
+            let shown = entry_to_spire(&entry, None);
             assert_eq!(entry_from_spire(&shown).ok().as_ref(), Some(&entry));
-            mask_spire_entry(&mut shown, &types::EntryMask::default());
+            let shown = entry_to_spire(&entry, Some(&types::EntryMask::default()));
             assert_eq!(shown.id, entry.id.as_str());
         }
         let id = EntryId::parse("e");

@@ -1,7 +1,7 @@
-//! What must hold for any bytes at all that a local client sends.
+//! Properties of the parsers of HTTP/2 frames from local clients.
 //!
-//! Responsible for the property of the target of HTTP/2, apart from the others because it is in
-//! another crate. Not here: the fuzzer, and what a well-behaved client's bytes become.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `runtime/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_runtime::grpc::authority_header::{AuthorityFilter, AuthorityFilterError};
 

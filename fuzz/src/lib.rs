@@ -1,8 +1,7 @@
-//! What must hold for any bytes at all.
+//! Properties of the parsers of IDs, bundles, tokens, certificates and WebAuthn assertions.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. The same functions run over the seeds in ordinary tests.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `governance/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! What must hold for any bytes that claim to be part of a transparency log.
+//! Properties of the parsers of transparency log data.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. `tlog/tests/fuzz_seeds.rs` runs the same functions over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `tlog/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_tlog::cosignature::WitnessKey;
 use mintmark_tlog::note::{NoteVerifier, SignedNote};

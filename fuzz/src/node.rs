@@ -1,8 +1,7 @@
-//! What must hold for any bytes that come from a node, or from somebody who vouches for it.
+//! Properties of the parsers of node attestation evidence.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. `ca-server/tests/server/fuzz_seeds.rs` runs the same functions over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `ca-server/tests/server/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use std::path::Path;
 use std::sync::LazyLock;

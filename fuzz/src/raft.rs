@@ -1,8 +1,7 @@
-//! What must hold for any bytes that come to a server through the replicated log or from a peer.
+//! Properties of the parsers of the replicated log and of peer messages.
 //!
-//! Responsible for: one function per fuzz target, which panics when its property is broken.
-//! Always holds: the functions are deterministic, so an input that failed once fails again.
-//! Not here: the fuzzer. `ca-server/tests/server/fuzz_seeds.rs` runs the same functions over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `ca-server/tests/server/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use std::sync::LazyLock;
 

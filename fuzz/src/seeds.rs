@@ -1,7 +1,4 @@
-//! Seeds, and damaged seeds, for the tests that run the properties without a fuzzer.
-//!
-//! Responsible for reading a target's seeds and for damaging them the same way everywhere. Always holds: a
-//! target without seeds fails. Not here: the properties; and the fuzzer, which has its own mutations.
+//! Reads and mutates seeds, for the tests that check the properties without a fuzzer. A target without seeds fails.
 
 use std::path::Path;
 

@@ -1,8 +1,7 @@
-//! What must hold for any bytes that an application is given by an agent.
+//! Properties of the parsers of Workload API responses.
 //!
-//! Responsible for the property of the target of the client library. Always holds: it is deterministic, so
-//! an input that failed once fails again. Not here: the fuzzer. `workload-api/tests/workload/fuzz_seeds.rs` runs the
-//! same function over the seeds.
+//! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
+//! `workload-api/tests/workload/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use std::collections::BTreeSet;
 

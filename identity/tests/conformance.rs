@@ -128,8 +128,8 @@ fn tests_in(source: &str, found: &mut BTreeSet<String>) {
 
 fn all_tests() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    // The server's crate has others below it.
-    let above = [root(), root().join("ca-server")];
+    // These crates have others below them.
+    let above = [".", "ca-server", "cli", "client"].map(|folder| root().join(folder));
     let mut folders: Vec<PathBuf> = above
         .iter()
         .flat_map(|folder| fs::read_dir(folder).unwrap())

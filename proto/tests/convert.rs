@@ -1,8 +1,4 @@
-//! Converting out and back gives an equal value, and a bad field is named.
-//!
-//! Responsible for: every conversion, over generated values and over each rule.
-//! Always holds: a test fails when a field is forgotten, in either direction.
-//! Not here: the rules of `mintmark-identity` themselves.
+//! Conversions round-trip with all their fields, and errors name the invalid field.
 
 #![allow(
     clippy::unwrap_used,

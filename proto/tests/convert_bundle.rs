@@ -1,8 +1,4 @@
-//! Bundles survive each protocol, and a bad authority is named.
-//!
-//! Responsible for: the conversions of `convert::bundle`.
-//! Always holds: a test fails when a field is forgotten, in either direction.
-//! Not here: what the bundle document looks like (`mintmark_identity::bundle`).
+//! Bundles round-trip through each protocol with all their fields, and errors name the invalid authority.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,10 +1,6 @@
-//! What goes over the wire is what peers expect.
+//! Pins the field numbers, types and methods that other implementations rely on, and the encoding of audit leaves.
 //!
-//! Responsible for: every field number, type and method that a peer of another
-//! make relies on; the bytes of an audit leaf.
-//! Always holds: the tables in `wire/*.txt` were taken from the protocols' own
-//! definitions, not from ours; a line that changes breaks a peer.
-//! Not here: what a request means.
+//! The tables in `wire/*.txt` come from the upstream protocol definitions, so changing a line breaks a peer.
 
 #![allow(
     clippy::unwrap_used,

@@ -9,5 +9,5 @@ mod state;
 
 pub use spire::{
     FULL_ENTRY_MASK, apply_entry_update, entry_from_create_request, entry_from_spire,
-    entry_to_spire, mask_spire_entry, parse_requested_id,
+    entry_to_spire, parse_requested_id,
 };

@@ -1,8 +1,4 @@
-//! A descriptor set as text: one line for each field, value and method.
-//!
-//! Responsible for: everything about a message that peers depend on.
-//! Always holds: sorted, so that the order of definitions does not matter.
-//! Not here: what the text should be (`*.txt` beside this file).
+//! Renders a descriptor set as sorted text, with one line for each field, enum value and method.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

@@ -93,22 +93,17 @@ pub fn entry_to_spire(entry: &RegistrationEntry, mask: Option<&types::EntryMask>
         created_at: entry.created_at.unix_secs(),
         additional_attributes: attributes(entry),
     };
-    if let Some(mask) = mask {
-        mask_spire_entry(&mut wire, mask);
-    }
-    wire
-}
-
-/// Clears the fields of `wire` that `mask` does not select.
-pub fn mask_spire_entry(wire: &mut types::Entry, mask: &types::EntryMask) {
+    let Some(mask) = mask else {
+        return wire;
+    };
     let mut masked = types::Entry {
         id: std::mem::take(&mut wire.id),
         revision_number: keep(wire.revision_number, mask.revision_number),
         created_at: keep(wire.created_at, mask.created_at),
         ..types::Entry::default()
     };
-    copy_masked(&mut masked, wire, mask);
-    *wire = masked;
+    move_masked(&mut masked, wire, mask);
+    masked
 }
 
 /// Returns `current` with the fields selected by `mask` taken from `update`. The revision is left for the server to
@@ -122,9 +117,9 @@ pub fn apply_entry_update(
     mask: Option<&types::EntryMask>,
 ) -> Result<RegistrationEntry, ConvertError> {
     let mut merged = entry_to_spire(current, None);
-    copy_masked(
+    move_masked(
         &mut merged,
-        &mut update.clone(),
+        update.clone(),
         mask.unwrap_or(&FULL_ENTRY_MASK),
     );
     Ok(RegistrationEntry {
@@ -154,41 +149,17 @@ pub const FULL_ENTRY_MASK: types::EntryMask = types::EntryMask {
 };
 
 /// Moves the caller-settable fields that `mask` selects.
-fn copy_masked(to: &mut types::Entry, from: &mut types::Entry, mask: &types::EntryMask) {
-    take(&mut to.spiffe_id, &mut from.spiffe_id, mask.spiffe_id);
-    take(&mut to.parent_id, &mut from.parent_id, mask.parent_id);
-    take(&mut to.selectors, &mut from.selectors, mask.selectors);
-    take(
-        &mut to.x509_svid_ttl,
-        &mut from.x509_svid_ttl,
-        mask.x509_svid_ttl,
-    );
-    take(
-        &mut to.jwt_svid_ttl,
-        &mut from.jwt_svid_ttl,
-        mask.jwt_svid_ttl,
-    );
-    take(
-        &mut to.federates_with,
-        &mut from.federates_with,
-        mask.federates_with,
-    );
-    take(&mut to.admin, &mut from.admin, mask.admin);
-    take(&mut to.downstream, &mut from.downstream, mask.downstream);
-    take(&mut to.expires_at, &mut from.expires_at, mask.expires_at);
-    take(&mut to.dns_names, &mut from.dns_names, mask.dns_names);
-    take(&mut to.store_svid, &mut from.store_svid, mask.store_svid);
-    take(&mut to.hint, &mut from.hint, mask.hint);
-    take(
-        &mut to.additional_attributes,
-        &mut from.additional_attributes,
-        mask.additional_attributes,
-    );
-}
-
-fn take<T: Default>(to: &mut T, from: &mut T, named: bool) {
-    if named {
-        *to = std::mem::take(from);
+fn move_masked(to: &mut types::Entry, from: types::Entry, mask: &types::EntryMask) {
+    macro_rules! move_fields {
+        ($($field:ident),*) => {$(
+            if mask.$field {
+                to.$field = from.$field;
+            }
+        )*};
+    }
+    move_fields! {
+        spiffe_id, parent_id, selectors, x509_svid_ttl, jwt_svid_ttl, federates_with, admin, downstream, expires_at,
+        dns_names, store_svid, hint, additional_attributes
     }
 }
 
