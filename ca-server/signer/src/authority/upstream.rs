@@ -1,14 +1,17 @@
 //! The interface to an upstream CA, which signs the cluster's X.509 authorities.
 //!
-//! Before a certificate from the upstream is used, it is validated the way a relying party would validate an SVID
+//! The upstream receives a CSR and may be remote. Before its certificate is used, it is validated the way a relying party would validate an SVID
 //! issued under it. The upstream's key never leaves its implementation.
 //!
 //! To add an upstream, implement [`UpstreamAuthority`] in its own file, run `conformance::check_upstream` against it,
 //! and add it to the configuration.
 
 #[cfg(test)]
-pub mod conformance;
+mod conformance;
 pub mod disk;
+mod request;
+#[cfg(test)]
+mod tests;
 pub mod watch;
 
 use std::fmt::Debug;
@@ -21,7 +24,7 @@ use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
-use mintmark_identity::svid::x509::prepare::IntermediateRequest;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{
     CaCertificate, CaSubject, LeafRequest, LeafSubject, Serial, Usage, prepare_leaf,
     verify_x509_svid,
@@ -32,10 +35,14 @@ use mintmark_runtime::error_text::describe_with_causes;
 use rustls_pki_types::CertificateDer;
 use thiserror::Error;
 
+pub use self::request::SigningRequest;
+
 /// Maximum length of the issuer chain, including the root.
 pub const UPSTREAM_CHAIN_MAX: usize = 4;
 /// TTL of the throwaway authority that tests an upstream.
 const TRIAL_AUTHORITY_TTL: Duration = Duration::from_hours(1);
+/// How long an upstream may take to respond. Other rotation steps wait meanwhile, and a failed step is retried.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An error from an upstream authority.
 #[derive(Debug, Error)]
@@ -49,12 +56,12 @@ pub enum UpstreamError {
     },
     /// The cluster uses an upstream, but this server's configuration does not specify one.
     #[error(
-        "the cluster's authorities are signed by an upstream authority, and this server's configuration names none: add \
-         `upstream.disk`, or set `upstream.none` to leave it for good"
+        "the cluster's authorities are signed by an upstream authority, and this server's configuration names none: copy the \
+         `upstream` section from another server, or set `upstream.none` to stop using an upstream authority"
     )]
     NotConfigured,
     /// The certificate that the upstream signed failed validation.
-    #[error("what the upstream authority {name} signed does not verify: {problem}")]
+    #[error("the certificate from the upstream authority {name} does not verify: {problem}")]
     Rejected {
         name: String,
         /// The validation error.
@@ -77,45 +84,45 @@ pub trait UpstreamAuthority: Send + Sync + Debug {
     /// Returns the name used in logs and errors.
     fn name(&self) -> String;
 
-    /// Returns the current signing certificate. When it changes, the cluster prepares a new authority.
-    async fn certificate(&self) -> Result<CaCertificate, UpstreamError>;
+    /// Checks that signing is possible, and returns the current signing certificate. Every server calls this
+    /// periodically. When the certificate changes, the cluster prepares a new authority.
+    async fn check_usable(&self) -> Result<CaCertificate, UpstreamError>;
 
-    /// Like `certificate`, but also checks that signing is possible, to detect problems before a signature is needed.
-    async fn check_usable(&self) -> Result<CaCertificate, UpstreamError> {
-        self.certificate().await
-    }
-
-    /// Signs an intermediate certificate. The caller validates the result.
-    async fn sign_and_verify(
-        &self,
-        request: IntermediateRequest,
-    ) -> Result<SignedIntermediate, UpstreamError>;
+    /// Signs an intermediate certificate. The caller validates the result, and may cancel the call at any point.
+    async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError>;
 }
 
-/// Requests a signature from the upstream, and checks that an SVID issued under the result verifies against the root
-/// alone.
-///
-/// # Errors
-/// If the upstream fails to sign, or the result does not validate.
-pub async fn sign(
+/// Runs a call to `upstream`, and fails it after [`UPSTREAM_TIMEOUT`].
+async fn with_timeout<T>(
     upstream: &dyn UpstreamAuthority,
-    request: IntermediateRequest,
-    key: &AuthorityKey,
+    call: impl Future<Output = Result<T, UpstreamError>>,
+) -> Result<T, UpstreamError> {
+    let result = tokio::time::timeout(UPSTREAM_TIMEOUT, call).await;
+    result.map_err(|_| UpstreamError::Unusable {
+        name: upstream.name(),
+        problem: format!("it did not respond within {} s", UPSTREAM_TIMEOUT.as_secs()),
+    })?
+}
+
+/// Generates a key and has the upstream certify it.
+pub(super) async fn certify_new_key(
+    upstream: &dyn UpstreamAuthority,
+    trust_domain: &TrustDomain,
+    validity: Validity,
+    subject: CaSubject,
     entropy: &dyn Entropy,
     now: Timestamp,
-) -> Result<SignedIntermediate, UpstreamError> {
-    let signed = upstream.sign_and_verify(request.clone()).await?;
-    let rejected = |problem: String| UpstreamError::Rejected {
+) -> Result<(AuthorityKey, SignedIntermediate), UpstreamError> {
+    let failed = |error: &dyn std::error::Error| UpstreamError::Unusable {
         name: upstream.name(),
-        problem,
+        problem: format!("cannot create a CSR: {}", describe_with_causes(error)),
     };
-    if signed.issuer_chain.is_empty() || signed.issuer_chain.len() > UPSTREAM_CHAIN_MAX {
-        return Err(rejected(format!(
-            "it has not 1 to {UPSTREAM_CHAIN_MAX} certificates above it"
-        )));
-    }
-    let tried = try_out(&signed, &request, key, entropy, now);
-    tried.map(|()| signed).map_err(rejected)
+    let key = AuthorityKey::generate(false).map_err(|error| failed(&error))?;
+    let serial = Serial::draw(entropy);
+    let request = SigningRequest::new(key.native(), trust_domain, serial, validity, subject)
+        .map_err(|error| failed(&error))?;
+    let signed = sign_and_verify(upstream, &request, &key, entropy, now).await?;
+    Ok((key, signed))
 }
 
 /// Tests an upstream by having it sign an authority whose key is then discarded.
@@ -128,57 +135,77 @@ pub async fn sign_trial_authority(
     entropy: &dyn Entropy,
     now: Timestamp,
 ) -> Result<SignedIntermediate, UpstreamError> {
-    let key = AuthorityKey::generate(false).map_err(|error| UpstreamError::Unusable {
-        name: upstream.name(),
-        problem: describe_with_causes(&error),
-    })?;
-    let request = IntermediateRequest {
-        trust_domain: trust_domain.clone(),
-        public_key_spki: key.native().spki_der().to_vec(),
-        alternative_spki: None,
-        serial: Serial::draw(entropy),
-        validity: Validity::issued_at(now, TRIAL_AUTHORITY_TTL),
-        subject: CaSubject::default(),
-    };
-    sign(upstream, request, &key, entropy, now).await
+    let validity = Validity::issued_at(now, TRIAL_AUTHORITY_TTL);
+    let subject = CaSubject::default();
+    let certified = certify_new_key(upstream, trust_domain, validity, subject, entropy, now).await;
+    certified.map(|(_key, signed)| signed)
 }
 
-fn try_out(
+/// Requests a signature from the upstream, and validates the result.
+async fn sign_and_verify(
+    upstream: &dyn UpstreamAuthority,
+    request: &SigningRequest,
+    key: &AuthorityKey,
+    entropy: &dyn Entropy,
+    now: Timestamp,
+) -> Result<SignedIntermediate, UpstreamError> {
+    let signed = with_timeout(upstream, upstream.sign(request)).await?;
+    let verified = verify(&signed, &request.template().trust_domain, key, entropy, now);
+    verified.map_err(|problem| UpstreamError::Rejected {
+        name: upstream.name(),
+        problem,
+    })?;
+    Ok(signed)
+}
+
+/// Checks that an SVID issued under `signed` verifies against the root alone.
+///
+/// Path length, name constraints and extended key usages apply only to a complete path, so this signs a trial leaf. It
+/// is the only leaf without a `Committed`, and cannot have one: the authority is not in the state yet. The leaf is
+/// unusable, because it and its private key are both dropped in this function.
+fn verify(
     signed: &SignedIntermediate,
-    request: &IntermediateRequest,
+    trust_domain: &TrustDomain,
     key: &AuthorityKey,
     entropy: &dyn Entropy,
     now: Timestamp,
 ) -> Result<(), String> {
     let text = |error: &dyn std::error::Error| describe_with_causes(error);
+    let (root, intermediates) = Some(&signed.issuer_chain)
+        .filter(|chain| chain.len() <= UPSTREAM_CHAIN_MAX)
+        .and_then(|chain| chain.split_last())
+        .ok_or_else(|| {
+            format!("the issuer chain must have 1 to {UPSTREAM_CHAIN_MAX} certificates")
+        })?;
     let authority = CaCertificate::parse(&signed.certificate).map_err(|error| text(&error))?;
     if authority.spki() != key.native().spki_der() {
         return Err("it is for another key".to_owned());
     }
-    if authority.trust_domain() != Some(&request.trust_domain) {
-        return Err(format!("it does not name {}", request.trust_domain.id()));
+    if authority.trust_domain() != Some(trust_domain) {
+        return Err(format!("it does not name {}", trust_domain.id()));
     }
-    let workload = SigningKey::generate(KeyAlgorithm::EcP256).map_err(|error| text(&error))?;
-    let leaf = LeafRequest {
-        spiffe_id: mintmark_identity::spiffe_id::SpiffeId::server_id(&request.trust_domain),
-        public_key_spki: workload.spki_der().to_vec(),
+    let leaf_key = SigningKey::generate(KeyAlgorithm::EcP256).map_err(|error| text(&error))?;
+    let request = LeafRequest {
+        spiffe_id: SpiffeId::server_id(trust_domain),
+        public_key_spki: leaf_key.spki_der().to_vec(),
         serial: Serial::draw(entropy),
         validity: authority.validity(),
         dns_names: Vec::new(),
         subject: LeafSubject::empty(),
     };
-    let leaf = prepare_leaf(&leaf, &authority).map_err(|error| text(&error))?;
-    let leaf = leaf.sign(key).map_err(|error| text(&error))?;
-    let (root, between) = signed.issuer_chain.split_last().ok_or("it has no root")?;
-    let mut bundle = Bundle::empty(request.trust_domain.clone());
+    let prepared = prepare_leaf(&request, &authority).map_err(|error| text(&error))?;
+    let leaf = prepared.sign(key).map_err(|error| text(&error))?;
+    let mut bundle = Bundle::empty(trust_domain.clone());
     let anchor = BundleCertificate::parse(root).map_err(|error| text(&error))?;
     bundle.x509.push(anchor);
-    let mut bundles = BundleSet::default();
-    bundles.insert(Arc::new(bundle));
-    let all = [leaf.as_slice(), &signed.certificate];
-    let all = all.into_iter().chain(between.iter().map(Vec::as_slice));
-    let all: Vec<_> = all.map(CertificateDer::from).collect();
-    let verified = verify_x509_svid(&all, &bundles, now, Usage::Either);
+    let bundles: BundleSet = [bundle].into_iter().collect();
+    let chain = [&leaf, &signed.certificate]
+        .into_iter()
+        .chain(intermediates);
+    let chain: Vec<_> = chain
+        .map(|der| CertificateDer::from(der.as_slice()))
+        .collect();
+    let verified = verify_x509_svid(&chain, &bundles, now, Usage::Either);
     verified.map(drop).map_err(|error| text(&error))
 }
 

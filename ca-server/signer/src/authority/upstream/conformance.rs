@@ -1,30 +1,22 @@
-//! What every upstream authority has to pass.
+//! The tests that every upstream authority must pass.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::time::Duration;
-
 use mintmark_identity::entropy::SeededEntropy;
-use mintmark_identity::svid::x509::CaSubject;
-use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::validity::Validity;
+use mintmark_identity::svid::x509::VerifiedCsr;
 
 use super::*;
 
-/// A request as the cluster makes them, for this key.
-pub fn intermediate_request(
+/// Returns the request that the cluster would make for this key.
+pub fn signing_request(
     trust_domain: &str,
     key: &AuthorityKey,
     validity: Validity,
-) -> IntermediateRequest {
-    IntermediateRequest {
-        trust_domain: TrustDomain::parse(trust_domain).unwrap(),
-        public_key_spki: key.native().spki_der().to_vec(),
-        alternative_spki: None,
-        serial: Serial::draw(&SeededEntropy::new(1)),
-        validity,
-        subject: CaSubject::default(),
-    }
+) -> SigningRequest {
+    let trust_domain = TrustDomain::parse(trust_domain).unwrap();
+    let serial = Serial::draw(&SeededEntropy::new(1));
+    let subject = CaSubject::default();
+    SigningRequest::new(key.native(), &trust_domain, serial, validity, subject).unwrap()
 }
 
 /// Runs all checks on an authority that may sign for `trust_domain` at `now`.
@@ -32,31 +24,31 @@ pub async fn check_upstream(upstream: &dyn UpstreamAuthority, trust_domain: &str
     let entropy = SeededEntropy::new(2);
     let key = AuthorityKey::generate(false).unwrap();
     assert!(!upstream.name().is_empty());
-    let present = upstream.certificate().await.unwrap();
+    let present = upstream.check_usable().await.unwrap();
 
-    // What it signs leads to its root, and names what was asked for.
+    // The certificate chains to the upstream's root, and is for the key in the CSR.
     let day = Duration::from_secs(86_400);
-    let wanted = intermediate_request(trust_domain, &key, Validity::issued_at(now, day));
-    let signed = sign(upstream, wanted.clone(), &key, &entropy, now)
-        .await
-        .unwrap();
+    let request = signing_request(trust_domain, &key, Validity::issued_at(now, day));
+    let signed = sign_and_verify(upstream, &request, &key, &entropy, now).await;
+    let signed = signed.unwrap();
     assert_eq!(
         signed.issuer_chain.first().unwrap(),
         present.certificate_der()
     );
     let authority = CaCertificate::parse(&signed.certificate).unwrap();
     assert!(authority.validity().contains(now));
+    let csr = VerifiedCsr::verify(request.csr()).unwrap();
+    assert_eq!(authority.spki(), csr.public_key_spki());
 
-    // Nothing outlives what is above it.
+    // It does not outlive its issuer.
     let century = Validity::issued_at(now, day * 36_500);
-    let wanted = intermediate_request(trust_domain, &key, century);
-    let signed = sign(upstream, wanted, &key, &entropy, now).await.unwrap();
-    let authority = CaCertificate::parse(&signed.certificate).unwrap();
+    let too_long = signing_request(trust_domain, &key, century);
+    let signed = sign_and_verify(upstream, &too_long, &key, &entropy, now).await;
+    let authority = CaCertificate::parse(&signed.unwrap().certificate).unwrap();
     assert!(authority.validity().not_after <= present.validity().not_after);
 
-    // Another key cannot use what was signed for this one.
+    // Another key cannot use it.
     let other = AuthorityKey::generate(false).unwrap();
-    let wanted = intermediate_request(trust_domain, &key, Validity::issued_at(now, day));
-    let refused = sign(upstream, wanted, &other, &entropy, now).await;
+    let refused = sign_and_verify(upstream, &request, &other, &entropy, now).await;
     assert!(matches!(refused, Err(UpstreamError::Rejected { .. })));
 }

@@ -7,18 +7,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mintmark_audit::sink::endpoint::SYSTEMD_CREDENTIALS_DIRECTORY;
 use mintmark_identity::key_manager::SigningKey;
 use mintmark_identity::svid::x509::CaCertificate;
-use mintmark_identity::svid::x509::prepare::{IntermediateRequest, prepare_intermediate};
+use mintmark_identity::svid::x509::prepare::prepare_intermediate;
 use mintmark_identity::{pem, text};
+use mintmark_runtime::config::SYSTEMD_CREDENTIALS_DIRECTORY;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use zeroize::Zeroizing;
 
-use super::{SignedIntermediate, UPSTREAM_CHAIN_MAX, UpstreamAuthority, UpstreamError};
+use super::{
+    SignedIntermediate, SigningRequest, UPSTREAM_CHAIN_MAX, UpstreamAuthority, UpstreamError,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskAuthorityFiles {
@@ -81,8 +83,8 @@ impl DiskAuthority {
         let mode = self.disk.mode_if_exposed(&self.files.key);
         let mode = mode.map_err(|error| failed(error.to_string()))?;
         // systemd and Kubernetes make a service's credentials readable by its group.
-        let is_given = self.files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
-        if let Some(mode) = mode.filter(|_| !is_given) {
+        let is_credential = self.files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
+        if let Some(mode) = mode.filter(|_| !is_credential) {
             return Err(failed(format!("its mode is {mode:o}; it must be 0600")));
         }
         let bytes = self
@@ -106,15 +108,13 @@ impl DiskAuthority {
             )
         })
     }
-}
 
-impl DiskAuthority {
     /// Reads the chain and the key of its first certificate.
     fn signer(&self) -> Result<(Vec<CaCertificate>, SigningKey), UpstreamError> {
         let (all, key) = (self.chain()?, self.key()?);
         let is_its_key = all
             .first()
-            .is_some_and(|signs| signs.spki() == key.spki_der());
+            .is_some_and(|signer| signer.spki() == key.spki_der());
         if !is_its_key {
             let path = self.files.key.display();
             let problem = format!("{path} is not the key of its certificate");
@@ -130,28 +130,21 @@ impl UpstreamAuthority for DiskAuthority {
         format!("disk:{}", self.files.certificate.display())
     }
 
-    async fn certificate(&self) -> Result<CaCertificate, UpstreamError> {
-        let mut all = self.chain()?;
-        Ok(all.swap_remove(0))
-    }
-
     async fn check_usable(&self) -> Result<CaCertificate, UpstreamError> {
         let (mut all, _key) = self.signer()?;
         Ok(all.swap_remove(0))
     }
 
-    async fn sign_and_verify(
-        &self,
-        mut request: IntermediateRequest,
-    ) -> Result<SignedIntermediate, UpstreamError> {
+    async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {
         let (all, key) = self.signer()?;
-        let Some(signs) = all.first() else {
+        let Some(signer) = all.first() else {
             return Err(self.unusable("there is no certificate"));
         };
-        for above in &all {
-            request.validity = request.validity.intersection(above.validity());
+        let mut template = request.template().clone();
+        for issuer in &all {
+            template.validity = template.validity.intersection(issuer.validity());
         }
-        let prepared = prepare_intermediate(&request, signs);
+        let prepared = prepare_intermediate(&template, signer);
         let prepared = prepared.map_err(|error| self.unusable(describe_with_causes(&error)))?;
         let certificate = prepared.sign_with_keys(&key, None);
         Ok(SignedIntermediate {

@@ -3,7 +3,6 @@
 //! The new authority goes through the normal rotation, so it does not sign before relying parties can verify it. Every
 //! server checks its own configured upstream, because any of them may become the leader.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_consensus::RaftRole;
@@ -15,11 +14,12 @@ use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 
-use super::UpstreamAuthority;
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
+use tokio_util::sync::CancellationToken;
+
+use super::{UpstreamAuthority, UpstreamSetting, with_timeout};
 use crate::authority::lifecycle::LifecycleError;
 use crate::authority::rotation::{AuthorityRotation, RotationError};
-use mintmark_runtime::job_failures::{JobFailures, ServerJob};
-use crate::server_context::ServerContext;
 use mintmark_state::{FORMAT_EPOCHS, State};
 
 /// How often the upstream is checked.
@@ -30,72 +30,69 @@ const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
 /// The reason why no new authority could be prepared.
 struct RenewalObstacle {
-    why: String,
+    reason: String,
+    /// Whether the upstream is at fault, rather than the cluster.
     is_upstream: bool,
 }
 
-/// Checks the upstream until shutdown. Only the leader prepares new authorities.
+/// Checks the upstream, if one is configured, until `token` is cancelled. Only the leader prepares new authorities.
 pub async fn watch_upstream(
-    context: ServerContext,
     rotation: AuthorityRotation,
-    upstream: Arc<dyn UpstreamAuthority>,
+    job_failures: JobFailures,
+    token: CancellationToken,
 ) {
-    let mut schedule = PeriodicSchedule::new(
-        CHECK_INTERVAL,
-        LoopWaker::new(),
-        context.tasks.cancellation_token(),
-    );
-    let mut told = String::new();
+    let UpstreamSetting::Authority(upstream) = &rotation.0.upstream else {
+        return;
+    };
+    let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), token);
+    let mut logged = String::new();
     while schedule.next().await {
-        let obstacle = match look(&context, &rotation, &*upstream).await {
+        let obstacle = match prepare_if_due(&rotation, &**upstream, &job_failures).await {
             Ok(is_new) => {
                 if is_new {
                     let upstream = upstream.name();
                     tracing::info!(upstream, "the upstream authority has a new certificate");
                 }
-                context.job_failures.clear_failure(ServerJob::Upstream);
-                told.clear();
+                job_failures.clear_failure(ServerJob::Upstream);
+                logged.clear();
                 continue;
             }
             Err(obstacle) => obstacle,
         };
-        let reason = obstacle.why;
+        let reason = obstacle.reason;
         if obstacle.is_upstream {
-            context
-                .job_failures
-                .record_failure(ServerJob::Upstream, reason.clone());
+            job_failures.record_failure(ServerJob::Upstream, reason.clone());
         }
         // Log each reason once, not every few seconds.
-        if reason != told {
+        if reason != logged {
             tracing::warn!(reason, "no new authority below the upstream one yet");
-            told = reason;
+            logged = reason;
         }
     }
 }
 
 /// Prepares an authority under the upstream's current certificate if there is none yet. Returns true if it did.
-async fn look(
-    context: &ServerContext,
+async fn prepare_if_due(
     rotation: &AuthorityRotation,
     upstream: &dyn UpstreamAuthority,
+    job_failures: &JobFailures,
 ) -> Result<bool, RenewalObstacle> {
-    let present = upstream
-        .check_usable()
+    let present = with_timeout(upstream, upstream.check_usable())
         .await
         .map_err(|error| RenewalObstacle {
-            why: describe_with_causes(&error),
+            reason: describe_with_causes(&error),
             is_upstream: true,
         })?;
-    let now = context.host.clock.now();
-    note_end(&context.job_failures, &upstream.name(), &present, now);
+    let (consensus, now) = (&rotation.0.consensus, rotation.0.host.clock.now());
+    report_expiry(job_failures, &upstream.name(), &present, now);
     let is_due = |state: &State| is_due(state, present.certificate_der());
-    if context.consensus.role() != RaftRole::Leader || !context.consensus.read(is_due) {
+    if consensus.role() != RaftRole::Leader || !consensus.read(is_due) {
         return Ok(false);
     }
-    let actor = Actor::server(context.keyring.node_id());
+    let actor = Actor::server(consensus.node_id());
     let prepared = rotation.prepare_authority(AuthorityKind::X509, actor).await;
     prepared.map(|_id| true).map_err(|error| RenewalObstacle {
-        why: describe_with_causes(&error),
+        reason: describe_with_causes(&error),
         is_upstream: matches!(
             error,
             RotationError::Lifecycle(
@@ -112,7 +109,7 @@ pub fn expires_soon(validity: Validity, now: Timestamp) -> bool {
     validity.not_after.since(now) <= EXPIRY_WARNING_TIME.min(life / EXPIRY_WARNING_DIVISOR)
 }
 
-fn note_end(job_failures: &JobFailures, name: &str, present: &CaCertificate, now: Timestamp) {
+fn report_expiry(job_failures: &JobFailures, name: &str, present: &CaCertificate, now: Timestamp) {
     if !expires_soon(present.validity(), now) {
         return job_failures.clear_failure(ServerJob::UpstreamExpiryCheck);
     }
@@ -147,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_upstream_authority_is_a_trouble_from_a_month_before_its_end_on() {
+    fn an_upstream_authority_is_reported_from_a_month_before_it_expires() {
         const DAY: Duration = Duration::from_hours(24);
         let begin = Timestamp::from_unix_secs(1_800_000_000);
         let certificate = self_signed_authority(
@@ -158,7 +155,7 @@ mod tests {
             &CaSubject::default(),
         );
         let authority = CaCertificate::parse(&certificate.unwrap()).unwrap();
-        let troubles = JobFailures::default();
+        let failures = JobFailures::default();
         for (day, word) in [
             (0, ""),
             (334, ""),
@@ -167,10 +164,14 @@ mod tests {
             (1, ""),
         ] {
             let now = begin.saturating_add(DAY * day);
-            note_end(&troubles, "disk:ca.pem", &authority, now);
-            let told = troubles.list().pop().unwrap_or_default();
-            assert!(told.what.contains(word), "{day}: {told:?}");
-            assert_eq!(told.what.is_empty(), word.is_empty(), "{day}: {told:?}");
+            report_expiry(&failures, "disk:ca.pem", &authority, now);
+            let reason = failures
+                .list()
+                .pop()
+                .map(|(_, reason)| reason)
+                .unwrap_or_default();
+            assert!(reason.contains(word), "{day}: {reason}");
+            assert_eq!(reason.is_empty(), word.is_empty(), "{day}: {reason}");
         }
     }
 }

@@ -6,6 +6,7 @@ use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_identity::key_manager::KeyAlgorithm;
+use mintmark_identity::svid::x509::prepare::IntermediateRequest;
 use mintmark_identity::svid::x509::{CaSubject, Serial, self_signed_authority};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::Validity;
@@ -96,10 +97,10 @@ async fn files_that_cannot_sign_are_named_with_what_is_wrong() {
     let key = AuthorityKey::generate(false).unwrap();
     let sign = async || {
         let request =
-            conformance::intermediate_request("example.org", &key, Validity::issued_at(NOW, YEAR));
+            conformance::signing_request("example.org", &key, Validity::issued_at(NOW, YEAR));
         files
             .authority()
-            .sign_and_verify(request)
+            .sign(&request)
             .await
             .unwrap_err()
             .to_string()
@@ -126,10 +127,9 @@ async fn a_chain_without_its_root_is_refused_before_anybody_relies_on_it() {
     let (below, other) = (files.below(&own), other.unwrap());
     files.write(&[&below, &other], &own, MODE_SECRET);
     let key = AuthorityKey::generate(false).unwrap();
-    let request =
-        conformance::intermediate_request("example.org", &key, Validity::issued_at(NOW, YEAR));
+    let request = conformance::signing_request("example.org", &key, Validity::issued_at(NOW, YEAR));
     let (authority, entropy) = (files.authority(), SeededEntropy::new(6));
-    let signed = super::super::sign(&authority, request, &key, &entropy, NOW);
+    let signed = super::super::sign_and_verify(&authority, &request, &key, &entropy, NOW);
     let refused = signed.await.unwrap_err();
     assert!(
         matches!(refused, UpstreamError::Rejected { .. }),
