@@ -1,22 +1,19 @@
 //! Issues SVIDs in three steps: prepare, commit, sign.
 //!
-//! Each step consumes a type that only the previous step can produce. A [`policy::Permit`](mintmark_access::Permit) and a
-//! `VerifiedCsr` yield a prepared SVID, the log turns it into a [`batch::Committed`], and only that can be signed.
-//! Skipping a step does not compile.
+//! Each step consumes a type that only the previous step can produce. A [`Permit`] and a `VerifiedCsr` yield a prepared
+//! SVID, the log turns it into a `Committed`, and only that can be signed. Other crates see only the whole sequence,
+//! as a method of [`SvidIssuer`].
 
-pub mod admission;
 pub mod batch;
-mod entry_counts;
-pub mod limits;
-pub mod prepared;
+mod prepared;
 pub mod release;
 pub mod subject;
-pub mod svid_requests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use crate::vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
 use mintmark_consensus::{ClockOffset, Consensus};
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
@@ -33,7 +30,6 @@ use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, actor};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::work_queue::WorkSlot;
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
 use thiserror::Error;
 
 use self::batch::{CommitError, Committed, IntentBatcher};
@@ -104,7 +100,7 @@ pub enum IssueError {
     #[error("the certificate profile does not allow it")]
     Profile(#[source] ProfileError),
     /// The JWT claims are invalid.
-    #[error("the claims make no token")]
+    #[error("invalid JWT claims")]
     Claims(#[source] JwtIssueError),
     #[error("the intent was not committed")]
     Commit(#[from] CommitError),
@@ -144,15 +140,10 @@ const AUTHORITIES_MAX: usize = 4;
 
 impl SvidIssuer {
     #[must_use]
-    pub fn new(
-        host: Host,
-        consensus: Consensus,
-        keyring: Arc<Keyring>,
-        batcher: IntentBatcher,
-    ) -> Self {
+    pub(crate) fn new(keyring: Arc<Keyring>, batcher: IntentBatcher) -> Self {
         Self {
-            host,
-            consensus,
+            host: keyring.host.clone(),
+            consensus: keyring.consensus.clone(),
             keyring,
             batcher,
             authorities: Mutex::new(BTreeMap::new()),
@@ -176,8 +167,8 @@ impl SvidIssuer {
     ) -> Vec<Result<SignedX509, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
-            let ask = requests.get(index).ok_or(IssueError::NotReady)?;
-            self.prepare_x509(ask)
+            let request = requests.get(index).ok_or(IssueError::NotReady)?;
+            self.prepare_x509(request)
         };
         self.issue(requests.len(), actor, slot, prepare, sign_x509)
             .await
@@ -192,8 +183,8 @@ impl SvidIssuer {
     ) -> Vec<Result<SignedJwt, IssueError>> {
         let actor = command_actor(&permit);
         let prepare = |index: usize| {
-            let ask = requests.get(index).ok_or(IssueError::NotReady)?;
-            self.prepare_jwt(ask)
+            let request = requests.get(index).ok_or(IssueError::NotReady)?;
+            self.prepare_jwt(request)
         };
         self.issue(requests.len(), actor, slot, prepare, sign_jwt)
             .await
@@ -227,8 +218,8 @@ impl SvidIssuer {
         let mut signed = Vec::new();
         if !tokens.is_empty() {
             let prepare = |index: usize| {
-                let ask = tokens.get(index).ok_or(IssueError::NotReady)?;
-                self.prepare_jwt(ask)
+                let request = tokens.get(index).ok_or(IssueError::NotReady)?;
+                self.prepare_jwt(request)
             };
             let issued = self.issue(tokens.len(), actor.clone(), None, prepare, sign_jwt);
             signed = issued.await.into_iter().collect::<Result<_, _>>()?;
@@ -244,14 +235,14 @@ impl SvidIssuer {
     /// # Errors
     /// See [`IssueError`].
     pub async fn issue_server_svid(&self, csr: VerifiedCsr) -> Result<SignedX509, IssueError> {
-        let ask = X509Request {
+        let request = X509Request {
             subject: SvidSubject::Server {
                 node_id: self.keyring.node_id(),
             },
             csr,
         };
         let outcomes = self
-            .issue(1, None, None, |_| self.prepare_x509(&ask), sign_x509)
+            .issue(1, None, None, |_| self.prepare_x509(&request), sign_x509)
             .await;
         outcomes
             .into_iter()
@@ -270,8 +261,8 @@ impl SvidIssuer {
         csr: VerifiedCsr,
     ) -> Result<SignedX509, IssueError> {
         let subject = SvidSubject::Pod { pod, ttl_max };
-        let ask = X509Request { subject, csr };
-        let prepare = |_| self.prepare_x509(&ask);
+        let request = X509Request { subject, csr };
+        let prepare = |_| self.prepare_x509(&request);
         let mut outcomes = self.issue(1, None, None, prepare, sign_x509).await;
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
@@ -353,21 +344,23 @@ impl SvidIssuer {
         signed
     }
 
-    fn prepare_x509(&self, ask: &X509Request) -> Result<PreparedX509, IssueError> {
-        let (resolved, active) = self.resolve(&ask.subject, SvidForm::X509, AuthorityKind::X509)?;
+    fn prepare_x509(&self, request: &X509Request) -> Result<PreparedX509, IssueError> {
+        let (resolved, active) =
+            self.resolve(&request.subject, SvidForm::X509, AuthorityKind::X509)?;
         let authority = self.parsed(&active)?;
         let serial = Serial::draw(self.host.entropy.as_ref());
         PreparedX509::build(
             &resolved,
-            &ask.csr,
+            &request.csr,
             active.issuing_authority,
             &authority,
             serial,
         )
     }
 
-    fn prepare_jwt(&self, ask: &JwtRequest) -> Result<PreparedJwt, IssueError> {
-        let (resolved, active) = self.resolve(&ask.subject, SvidForm::Jwt, AuthorityKind::Jwt)?;
+    fn prepare_jwt(&self, request: &JwtRequest) -> Result<PreparedJwt, IssueError> {
+        let (resolved, active) =
+            self.resolve(&request.subject, SvidForm::Jwt, AuthorityKind::Jwt)?;
         let jti = resolved
             .include_jti
             .then(|| draw_uuid(self.host.entropy.as_ref()));
@@ -377,7 +370,7 @@ impl SvidIssuer {
         let claims = JwtClaims {
             spiffe_id: subject,
             actor,
-            audience: ask.audience.clone(),
+            audience: request.audience.clone(),
             issued_at: validity.issue_time().floor_to_second(),
             expires_at: validity.not_after.floor_to_second(),
             jti,
@@ -433,7 +426,7 @@ impl SvidIssuer {
 struct StoredAuthority {
     id: String,
     certificate: Vec<u8>,
-    between: Vec<Vec<u8>>,
+    intermediates: Vec<Vec<u8>>,
     not_after: Timestamp,
     jwt_issuer: Option<String>,
     record: SealedRecord,
@@ -463,7 +456,7 @@ impl StoredAuthority {
         Ok(Self {
             id: authority.id.clone(),
             certificate: authority.certificate.clone(),
-            between: between(authority),
+            intermediates: intermediates(authority),
             not_after: Timestamp::from_unix_millis(authority.not_after_ms),
             jwt_issuer: (!issuer.is_empty()).then(|| issuer.clone()),
             record: SealedRecord::find(state, node_id, &authority_record_name(authority))?,
@@ -476,7 +469,7 @@ impl StoredAuthority {
             issuing_authority: IssuingAuthority {
                 authority_id: self.id,
                 key,
-                intermediates: self.between,
+                intermediates: self.intermediates,
             },
             certificate: self.certificate,
             not_after: self.not_after,
@@ -486,12 +479,12 @@ impl StoredAuthority {
 }
 
 /// Returns the intermediates to send with an SVID. Empty if the authority is itself in the bundle.
-fn between(authority: &Authority) -> Vec<Vec<u8>> {
-    let Some((_root, above)) = authority.upstream_chain.split_last() else {
+fn intermediates(authority: &Authority) -> Vec<Vec<u8>> {
+    let Some((_root, issuers)) = authority.upstream_chain.split_last() else {
         return Vec::new();
     };
     let own = std::iter::once(&authority.certificate);
-    own.chain(above).cloned().collect()
+    own.chain(issuers).cloned().collect()
 }
 
 /// Fails early if the cluster's time is ahead. Command time never decreases, so one wrong clock leaves it ahead of

@@ -1,6 +1,127 @@
-//! TODO
+//! The signing core: the only code that can open a CA key, or any other record of the vault.
+//!
+//! Each feature gets a handle from [`Signer`] that performs its own operations on its own records. No public item
+//! returns a CA key, the audit log's key or a data key. `SECURITY.md` lists the files to audit, and the limits of these
+//! guarantees.
+//!
+//! Callers request SVIDs from the issuer, which commits an intent before it signs:
+//!
+//! ```
+//! use mintmark_signer::issuance::{SvidIssuer, batch::LeafPosition, release::SignedX509};
+//! fn is_sealed(vault: &mintmark_signer::Vault) -> bool {
+//!     vault.is_sealed()
+//! }
+//! ```
+//!
+//! They cannot name the proof of a commit, or call the function that consumes it:
+//!
+//! ```compile_fail,E0603
+//! use mintmark_signer::issuance::batch::Committed;
+//! ```
+//!
+//! ```compile_fail,E0603
+//! use mintmark_signer::issuance::release::sign_x509;
+//! ```
+//!
+//! They cannot reach the keyring through a handle, or a data key through the vault:
+//!
+//! ```compile_fail,E0616
+//! fn keyring(signer: &mintmark_signer::Signer) {
+//!     let _ = &signer.issuer.keyring;
+//! }
+//! ```
+//!
+//! ```compile_fail,E0624
+//! fn data_key(vault: &mintmark_signer::Vault) {
+//!     let _ = vault.data_key(&[], &Default::default());
+//! }
+//! ```
+//!
+//! They cannot make an upstream authority certify a key of their own:
+//!
+//! ```compile_fail,E0624
+//! let _ = mintmark_signer::authority::upstream::SigningRequest::new;
+//! ```
 
 #![allow(
     missing_docs,
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
+// The types that hold keys, and `Committed`, are `pub(crate)`. This keeps them out of every public signature.
+#![forbid(private_interfaces, private_bounds, unsafe_code)]
+
+mod admission;
+mod audit_log_key;
+pub mod authority;
+pub mod backup;
+pub mod issuance;
+mod new_cluster;
+mod records;
+mod restore;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod vault;
+
+use std::sync::Arc;
+
+use mintmark_consensus::Consensus;
+use mintmark_runtime::host::Host;
+use mintmark_runtime::task::Tasks;
+
+use self::authority::rotation::AuthorityRotation;
+use self::authority::upstream::UpstreamSetting;
+use self::issuance::SvidIssuer;
+use self::issuance::batch::{IntentBatcher, LoadShedder};
+use self::vault::keyring::Keyring;
+
+pub use self::admission::{AdmissionKeys, ServerCredentials};
+pub use self::audit_log_key::AuditLogKey;
+pub use self::authority::statement::StatementSigner;
+pub use self::backup::BackupKeys;
+pub use self::new_cluster::{ClusterKeys, generate_cluster_keys};
+pub use self::records::{OperatorNames, SealedSecret, SecretVault};
+pub use self::restore::RestoredKeys;
+pub use self::vault::keyring::KeyringError;
+pub use self::vault::wrap::VaultPublicKey;
+pub use self::vault::{OpenVaultError, Vault, VaultError, kek};
+
+/// The handles to a server's keys. Give each feature only the one that it needs.
+#[derive(Debug, Clone)]
+pub struct Signer {
+    pub issuer: Arc<SvidIssuer>,
+    pub rotation: AuthorityRotation,
+    pub statements: StatementSigner,
+    pub secrets: SecretVault,
+    pub operator_names: OperatorNames,
+    pub log_key: AuditLogKey,
+    pub admission: AdmissionKeys,
+    pub backup: BackupKeys,
+}
+
+impl Signer {
+    /// Starts the jobs that commit intents and rotate keys.
+    #[must_use]
+    pub fn start(
+        host: &Host,
+        consensus: &Consensus,
+        vault: Arc<Vault>,
+        upstream: UpstreamSetting,
+        shedder: Arc<dyn LoadShedder>,
+        tasks: &Tasks,
+    ) -> Self {
+        let keyring = Arc::new(Keyring::new(host.clone(), consensus.clone(), vault));
+        let batcher = IntentBatcher::start(consensus.clone(), shedder, host, tasks);
+        Self {
+            issuer: Arc::new(SvidIssuer::new(Arc::clone(&keyring), batcher)),
+            rotation: AuthorityRotation::start(Arc::clone(&keyring), upstream, tasks),
+            statements: StatementSigner::new(Arc::clone(&keyring)),
+            secrets: SecretVault(Arc::clone(&keyring)),
+            operator_names: OperatorNames(Arc::clone(&keyring)),
+            log_key: AuditLogKey(Arc::clone(&keyring)),
+            admission: AdmissionKeys(Arc::clone(&keyring)),
+            backup: BackupKeys(keyring),
+        }
+    }
+}

@@ -2,18 +2,13 @@
 //!
 //! A server whose KEK is missing is *sealed*. It replicates everything but decrypts nothing, reports that it is sealed,
 //! and can be unsealed later without a restart. Unwrapped data keys are kept only in memory, and decrypted signing keys
-//! in the [`keyring`]. The sealed records are stored in the replicated state and interpreted by `ca_server::authority`.
-
-#![allow(
-    missing_docs,
-    reason = "only this repository uses the crate: comments say what a name cannot"
-)]
+//! in the [`keyring`]. The sealed records are stored in the replicated state.
 
 pub mod kek;
-pub mod keyring;
-pub mod seal;
-pub mod trust_domain_key;
-pub mod wrap;
+pub(crate) mod keyring;
+pub(crate) mod seal;
+pub(crate) mod trust_domain_key;
+pub(crate) mod wrap;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,6 +36,9 @@ pub enum VaultError {
         /// The version of the missing data key.
         version: u32,
     },
+    /// A backup holds a data key of the wrong length.
+    #[error("data key {version} is malformed")]
+    MalformedDataKey { version: u32 },
     #[error("the cluster's data key cannot be decrypted")]
     UndecryptableDataKey(#[source] WrapError),
     #[error("vault record {name} cannot be decrypted")]
@@ -59,7 +57,7 @@ pub struct Vault {
 struct OpenedKeys {
     pair: Option<Arc<VaultKeyPair>>,
     /// Keyed by cluster ID and version. A server only ever belongs to one cluster.
-    data_keys: BTreeMap<(Vec<u8>, u32), SealKey>,
+    data_keys: BTreeMap<(Vec<u8>, u32), DataKey>,
 }
 
 impl Vault {
@@ -131,11 +129,11 @@ impl Vault {
     ///
     /// # Errors
     /// [`VaultError::Sealed`] without a KEK. Any other error means that the key was not wrapped to this server.
-    pub fn data_key(
+    pub(crate) fn data_key(
         &self,
         cluster_id: &[u8],
         wrapped: &WrappedDataKey,
-    ) -> Result<SealKey, VaultError> {
+    ) -> Result<DataKey, VaultError> {
         let cached = (cluster_id.to_vec(), wrapped.version);
         let mut opened = self.lock();
         if let Some(key) = opened.data_keys.get(&cached) {
@@ -146,15 +144,19 @@ impl Vault {
             cluster_id,
             data_key_version: wrapped.version,
         };
-        let key = pair
-            .unwrap(&context, &wrapped.wrapped)
-            .map_err(VaultError::UndecryptableDataKey)?;
+        let key = DataKey {
+            cluster_id: cluster_id.to_vec(),
+            version: wrapped.version,
+            key: pair
+                .unwrap(&context, &wrapped.wrapped)
+                .map_err(VaultError::UndecryptableDataKey)?,
+        };
         opened.data_keys.insert(cached, key.clone());
         Ok(key)
     }
 
     /// Drops cached data keys older than `version`, once no record is sealed under them.
-    pub fn forget_data_keys_before(&self, version: u32) {
+    pub(crate) fn forget_data_keys_before(&self, version: u32) {
         self.lock().data_keys.retain(|(_, own), _| *own >= version);
     }
 
@@ -184,54 +186,73 @@ pub enum OpenVaultError {
     NoKek,
 }
 
-/// Seals `plaintext` as the vault record `name`.
-///
-/// # Errors
-/// If encryption fails.
-pub fn seal_record(
-    data_key: &SealKey,
-    version: u32,
-    cluster_id: &[u8],
-    name: &str,
-    plaintext: &[u8],
-    entropy: &dyn Entropy,
-) -> Result<VaultRecord, VaultError> {
-    let context = SealContext {
-        cluster_id,
-        version,
-        name,
-    };
-    let sealed = data_key
-        .seal(&context, plaintext, entropy)
-        .map_err(|source| VaultError::UndecryptableRecord {
-            name: name.to_owned(),
-            source,
-        })?;
-    Ok(VaultRecord {
-        name: name.to_owned(),
-        data_key_version: version,
-        sealed,
-    })
+/// One version of a cluster's data key, in plaintext.
+#[derive(Debug, Clone)]
+pub(crate) struct DataKey {
+    pub cluster_id: Vec<u8>,
+    pub version: u32,
+    pub key: SealKey,
 }
 
-/// Decrypts a vault record.
-///
-/// # Errors
-/// If the record was modified, or was sealed under another key, cluster or name.
-pub fn open_record(
-    data_key: &SealKey,
-    cluster_id: &[u8],
-    record: &VaultRecord,
-) -> Result<SecretBytes, VaultError> {
-    let context = SealContext {
-        cluster_id,
-        version: record.data_key_version,
-        name: &record.name,
-    };
-    data_key
-        .open(&context, &record.sealed)
-        .map_err(|source| VaultError::UndecryptableRecord {
+impl DataKey {
+    pub fn generate(cluster_id: &[u8], version: u32, entropy: &dyn Entropy) -> Self {
+        Self {
+            cluster_id: cluster_id.to_vec(),
+            version,
+            key: SealKey::generate(entropy),
+        }
+    }
+
+    /// Seals `plaintext` as the vault record `name`.
+    pub fn seal(
+        &self,
+        name: &str,
+        plaintext: &[u8],
+        entropy: &dyn Entropy,
+    ) -> Result<VaultRecord, VaultError> {
+        let sealed = self.key.seal(&self.context(name), plaintext, entropy);
+        Ok(VaultRecord {
+            name: name.to_owned(),
+            data_key_version: self.version,
+            sealed: sealed.map_err(|source| VaultError::UndecryptableRecord {
+                name: name.to_owned(),
+                source,
+            })?,
+        })
+    }
+
+    /// Decrypts a vault record. Fails if it was modified, or was sealed under another key, cluster or name.
+    fn open(&self, record: &VaultRecord) -> Result<SecretBytes, VaultError> {
+        let opened = self.key.open(&self.context(&record.name), &record.sealed);
+        opened.map_err(|source| VaultError::UndecryptableRecord {
             name: record.name.clone(),
             source,
         })
+    }
+
+    /// Encrypts this key for server `node_id`, whose vault key is `recipient`.
+    pub fn wrap(
+        &self,
+        node_id: u64,
+        recipient: &VaultPublicKey,
+        entropy: &dyn Entropy,
+    ) -> Result<WrappedDataKey, WrapError> {
+        let context = WrapContext {
+            cluster_id: &self.cluster_id,
+            data_key_version: self.version,
+        };
+        Ok(WrappedDataKey {
+            node_id,
+            version: self.version,
+            wrapped: recipient.wrap(&context, &self.key, entropy)?,
+        })
+    }
+
+    fn context<'a>(&'a self, name: &'a str) -> SealContext<'a> {
+        SealContext {
+            cluster_id: &self.cluster_id,
+            version: self.version,
+            name,
+        }
+    }
 }

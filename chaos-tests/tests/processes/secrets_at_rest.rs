@@ -1,10 +1,7 @@
-//! P10 on real processes: what a server and its agent leave on disk holds no private key in the
-//! clear.
+//! P10 on real processes: the files of a server and its agent hold no private key in plaintext.
 //!
-//! The keys are known here: the test opens the server's vault with the server's own key-encryption
-//! key, and has workloads' keys as a workload has them. Then it looks for their bytes, raw and as
-//! text, in every file of the cluster's directory. The same search is shown to find keys where they
-//! do lie openly.
+//! The test gets the cluster's keys from a backup, and the workload's keys from the Workload API. It then searches every
+//! file of the cluster's directory for them, raw and encoded, and shows that the search finds keys that are in plaintext.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,17 +16,19 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::wait;
+use mintmark_backup::content::{BackupContentError, read_backup};
 use mintmark_identity::authority_key::AuthorityKey;
-use mintmark_runtime::Host;
-use mintmark_vault::open_record;
+use mintmark_proto::mintmark::state::v1::VaultRecord;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 
 const PATIENCE: Duration = Duration::from_secs(90);
+const BACKUP: &str = "cluster.age";
 /// Bytes of every secret that is looked for.
 const SECRET: usize = 32;
 /// Bytes by which a needle is looked up. No other content has eight of them by chance.
@@ -157,44 +156,54 @@ fn workload_keys(directory: &Path) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Every secret in the vault of a server, with its name, and the data key above them.
-async fn vault_secrets(directory: &Path) -> Vec<(String, Vec<u8>)> {
-    let host = Host::os();
-    let file = directory.join("config/server-1.toml");
-    let config = ca_server::config::load(host.disk.as_ref(), &file, &|_| None).unwrap();
-    let server = ca_server::Server::start(host, config).await.unwrap();
-    let ready = tokio::time::timeout(PATIENCE, server.wait_until_ready()).await;
-    assert!(ready.is_ok(), "not ready: {:?}", server.unmet_conditions());
-    let keyring = &server.context().keyring;
-    let (cluster, wrapped, records) = server.context().consensus.read(|state| {
-        (
-            state.cluster_id().unwrap(),
-            state.wrapped_data_key(keyring.node_id()).unwrap().clone(),
-            state.vault_records().cloned().collect::<Vec<_>>(),
-        )
-    });
-    let data_key = keyring.data_key(&cluster, &wrapped).unwrap();
-    let mut secrets = vec![("the data key".to_owned(), data_key.expose().to_vec())];
-    for record in records {
-        let opened = open_record(&data_key, &cluster, &record).unwrap();
-        if opened.expose().len() == SECRET {
-            secrets.push((record.name, opened.expose().to_vec()));
+/// Decrypts a vault record as the format specifies. The signer has no function that would do this for another crate.
+fn open_record(data_key: &[u8], cluster_id: &[u8], record: &VaultRecord) -> Vec<u8> {
+    let context = [
+        b"mintmark-vault-v1\0".as_slice(),
+        &(cluster_id.len() as u64).to_be_bytes(),
+        cluster_id,
+        &record.data_key_version.to_be_bytes(),
+        record.name.as_bytes(),
+    ];
+    let (nonce, body) = record.sealed.split_first_chunk().unwrap();
+    let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, data_key).unwrap());
+    let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
+    let opened = key.open_in_place(nonce, Aad::from(context.concat()), &mut body);
+    opened.unwrap().to_vec()
+}
+
+/// Returns the data key and every key in the vault, with their names.
+async fn vault_secrets(backup: &Path, identity: &age::pq::Identity) -> Vec<(String, Vec<u8>)> {
+    let file = std::fs::read(backup).unwrap();
+    let decryptor = age::Decryptor::new(file.as_slice()).unwrap();
+    let mut plaintext = decryptor.decrypt(std::iter::once(identity as _)).unwrap();
+    let skip_leaves = async |_, _| Ok::<_, BackupContentError>(());
+    let backup = read_backup(&mut plaintext, None, skip_leaves)
+        .await
+        .unwrap();
+    let [data_key] = &backup.head.data_keys[..] else {
+        panic!("a new cluster has one data key");
+    };
+    let mut secrets = vec![("the data key".to_owned(), data_key.key.clone())];
+    for record in backup.state.vault_records() {
+        let opened = open_record(&data_key.key, &backup.head.cluster_id, record);
+        if opened.len() == SECRET {
+            secrets.push((record.name.clone(), opened));
             continue;
         }
-        let key = AuthorityKey::from_bytes(opened.expose()).unwrap();
+        let key = AuthorityKey::from_bytes(&opened).unwrap();
         for half in std::iter::once(key.native()).chain(key.alternative()) {
             let pkcs8 = half.to_pkcs8().unwrap();
             let name = format!("{}, {:?}", record.name, half.algorithm());
             secrets.push((name, own_bytes(&pkcs8).to_vec()));
         }
     }
-    server.shutdown(Duration::from_secs(1)).await;
     secrets
 }
 
 /// A cluster that issued, renewed and made tokens: its directory, the keys that its workload had, and a
 /// join token that nobody used.
-fn history(directory: &Path, scratch: &Path) -> String {
+fn history(directory: &Path, scratch: &Path, recipient: &age::pq::Recipient) -> String {
     let dev = DevCluster::start_in(directory, &["--pq", "hybrid", "--x509-ttl", "30s"]);
     let fetch = |name: &str| {
         let folder = scratch.join(name);
@@ -207,6 +216,14 @@ fn history(directory: &Path, scratch: &Path) -> String {
     });
     dev.json(&["jwt", "fetch", "--audience", "reports"]);
     let token = dev.json(&["token", "generate"]);
+    let (backup, recipient) = (scratch.join(BACKUP), recipient.to_string());
+    dev.json(&[
+        "backup",
+        "create",
+        backup.to_str().unwrap(),
+        "--recipient",
+        &recipient,
+    ]);
     assert!(dev.stop().success());
     token["token"].as_str().unwrap().to_owned()
 }
@@ -216,11 +233,12 @@ async fn no_file_of_a_server_or_an_agent_holds_a_private_key_in_the_clear() {
     let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
     let scratch = tempfile::tempdir().unwrap();
     let directory = temporary.path();
-    let token = history(directory, scratch.path());
+    let identity = age::pq::Identity::generate();
+    let token = history(directory, scratch.path(), &identity.to_public());
 
     let mut needles = Needles::default();
     let mut names = BTreeSet::new();
-    for (name, secret) in vault_secrets(directory).await {
+    for (name, secret) in vault_secrets(&scratch.path().join(BACKUP), &identity).await {
         needles.add_secret(&name, &secret);
         names.insert(name);
     }

@@ -1,4 +1,4 @@
-//! Replaces the vault's data key after a server has been removed.
+//! Rotates the vault's data key after a server has been removed.
 //!
 //! The new key is generated here, and leaves this server only wrapped for the remaining servers. Each step
 //! (`mintmark_state::DataKeyStep`) is a single command, so the next leader can continue where this one stopped.
@@ -8,12 +8,12 @@ use mintmark_proto::mintmark::raft::v1::{
     DropDataKeys, ReplaceDataKey, ResealVaultRecords, WrapDataKey, command,
 };
 use mintmark_proto::mintmark::state::v1::{Server, WrappedDataKey};
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
-use mintmark_vault::seal::SealKey;
-use mintmark_vault::wrap::{VaultPublicKey, WrapContext, WrapError};
+use mintmark_state::{DataKeyStep, State};
 use thiserror::Error;
 
-use mintmark_state::{DataKeyStep, State};
+use crate::vault::DataKey;
+use crate::vault::keyring::{Keyring, KeyringError, SealedRecord};
+use crate::vault::wrap::{VaultPublicKey, WrapError};
 
 /// An error preparing a data key step.
 #[derive(Debug, Error)]
@@ -32,7 +32,7 @@ pub enum DataKeyError {
 
 /// The inputs of a step, copied out of the state.
 #[derive(Debug)]
-pub struct DataKeyStepDraft {
+pub(super) struct DataKeyStepDraft {
     step: DataKeyStep,
     cluster_id: Vec<u8>,
     present: WrappedDataKey,
@@ -89,29 +89,25 @@ impl DataKeyStepDraft {
         entropy: &dyn Entropy,
     ) -> Result<command::Body, DataKeyError> {
         // Fail before generating a key if this server is sealed.
-        let present = keyring.data_key(&self.cluster_id, &self.present)?;
-        let version = self.present.version;
+        let present = keyring
+            .vault
+            .data_key(&self.cluster_id, &self.present)
+            .map_err(KeyringError::Vault)?;
         Ok(match &self.step {
             DataKeyStep::WrapForServer { .. } => command::Body::WrapDataKey(WrapDataKey {
-                key: self.wrapped(&present, version, entropy)?.pop(),
+                key: self.wrapped(&present, entropy)?.pop(),
             }),
             DataKeyStep::ReplaceKey => {
-                let next = SealKey::generate(entropy);
-                let keys = self.wrapped(&next, version.saturating_add(1), entropy)?;
+                let version = present.version.saturating_add(1);
+                let next = DataKey::generate(&self.cluster_id, version, entropy);
+                let keys = self.wrapped(&next, entropy)?;
                 command::Body::ReplaceDataKey(ReplaceDataKey { keys })
             }
             DataKeyStep::ResealRecords { .. } => {
-                let resealed = self.records.iter().map(|record| {
-                    let plain = keyring.open_record(record)?;
-                    let name = record.name();
-                    keyring.seal_record(
-                        &self.cluster_id,
-                        &self.present,
-                        name,
-                        plain.expose(),
-                        entropy,
-                    )
-                });
+                let resealed = self
+                    .records
+                    .iter()
+                    .map(|record| keyring.reseal(record, &present));
                 let records = resealed.collect::<Result<_, _>>()?;
                 command::Body::ResealVaultRecords(ResealVaultRecords { records })
             }
@@ -125,24 +121,14 @@ impl DataKeyStepDraft {
 
     fn wrapped(
         &self,
-        data_key: &SealKey,
-        version: u32,
+        data_key: &DataKey,
         entropy: &dyn Entropy,
     ) -> Result<Vec<WrappedDataKey>, DataKeyError> {
-        let context = WrapContext {
-            cluster_id: &self.cluster_id,
-            data_key_version: version,
-        };
-        let wrap = |server: &Server| -> Result<WrappedDataKey, DataKeyError> {
+        let wrap = |server: &Server| {
             let node_id = server.node_id;
-            let wrapped = VaultPublicKey::parse(&server.vault_public_key)
-                .and_then(|key| key.wrap(&context, data_key, entropy))
-                .map_err(|source| DataKeyError::Wrap { node_id, source })?;
-            Ok(WrappedDataKey {
-                node_id,
-                version,
-                wrapped,
-            })
+            VaultPublicKey::parse(&server.vault_public_key)
+                .and_then(|recipient| data_key.wrap(node_id, &recipient, entropy))
+                .map_err(|source| DataKeyError::Wrap { node_id, source })
         };
         self.recipients.iter().map(wrap).collect()
     }

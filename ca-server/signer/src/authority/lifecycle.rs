@@ -2,7 +2,7 @@
 //!
 //! A new authority's key must be sealed before it is proposed. Everything else that is proposed is publicly verifiable:
 //! the certificate is self-signed or signed by the upstream CA, and a proof is a signature. `rotation` decides when an
-//! authority is due, and `state::authorities` which transitions are allowed.
+//! authority is due, and `mintmark_state` which transitions are allowed.
 
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use mintmark_identity::entropy::Entropy;
 use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, verify_signature};
 use mintmark_identity::svid::x509::authority::{CaCertificateError, SelfSignError};
-use mintmark_identity::svid::x509::prepare::IntermediateRequest;
 use mintmark_identity::svid::x509::{CaCertificate, CaSubject, Serial, self_signed_authority};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::Validity;
@@ -58,7 +57,7 @@ pub enum LifecycleError {
 }
 
 /// A new authority with its plaintext key.
-pub struct NewAuthority {
+pub(super) struct NewAuthority {
     /// The record to store in the state.
     pub authority: Authority,
     /// The private key, which the caller must seal.
@@ -67,7 +66,7 @@ pub struct NewAuthority {
 
 /// The parameters of a new authority.
 #[derive(Debug, Clone, Copy)]
-pub struct NewAuthoritySpec<'a> {
+pub(super) struct NewAuthoritySpec<'a> {
     pub trust_domain: &'a TrustDomain,
     pub settings: &'a Settings,
     /// X.509 or JWT.
@@ -76,16 +75,26 @@ pub struct NewAuthoritySpec<'a> {
     pub now: Timestamp,
 }
 
+impl NewAuthoritySpec<'_> {
+    fn subject(&self) -> CaSubject {
+        if self.settings.development {
+            CaSubject::development()
+        } else {
+            CaSubject::default()
+        }
+    }
+}
+
 /// Creates a self-signed X.509 authority or a JWT authority.
 ///
 /// # Errors
 /// If the key or certificate cannot be generated.
-pub fn create_authority(
+pub(super) fn create_authority(
     spec: &NewAuthoritySpec<'_>,
     entropy: &dyn Entropy,
 ) -> Result<NewAuthority, LifecycleError> {
-    let life = new_authority_lifetime(spec.settings, spec.kind);
-    let validity = Validity::issued_at(spec.now, life);
+    let lifetime = new_authority_lifetime(spec.settings, spec.kind);
+    let validity = Validity::issued_at(spec.now, lifetime);
     let hybrid = spec.kind == AuthorityKind::X509 && spec.settings.pq() == PqMode::Hybrid;
     let key = match (spec.kind, spec.settings.jwt_key()) {
         (AuthorityKind::Jwt, JwtKey::Rs256) => AuthorityKey::generate_rsa()?,
@@ -93,14 +102,9 @@ pub fn create_authority(
     };
     let (id, certificate) = match spec.kind {
         AuthorityKind::X509 => {
-            let subject = if spec.settings.development {
-                CaSubject::development()
-            } else {
-                CaSubject::default()
-            };
             let serial = Serial::draw(entropy);
             let certificate =
-                self_signed_authority(spec.trust_domain, &key, serial, validity, &subject)?;
+                self_signed_authority(spec.trust_domain, &key, serial, validity, &spec.subject())?;
             (
                 CaCertificate::parse(&certificate)?.id().to_owned(),
                 certificate,
@@ -132,7 +136,7 @@ pub fn create_authority(
 ///
 /// # Errors
 /// If the upstream fails to sign, or returns a certificate that relying parties would reject.
-pub async fn create_intermediate_authority(
+pub(super) async fn create_intermediate_authority(
     spec: &NewAuthoritySpec<'_>,
     upstream: &dyn UpstreamAuthority,
     entropy: &dyn Entropy,
@@ -140,19 +144,16 @@ pub async fn create_intermediate_authority(
     if spec.settings.pq() == PqMode::Hybrid {
         return Err(LifecycleError::UpstreamNotPostQuantum);
     }
-    let key = AuthorityKey::generate(false)?;
-    let request = IntermediateRequest {
-        trust_domain: spec.trust_domain.clone(),
-        public_key_spki: key.native().spki_der().to_vec(),
-        alternative_spki: None,
-        serial: Serial::draw(entropy),
-        validity: Validity::issued_at(spec.now, Duration::from_secs(spec.settings.ca_ttl_seconds)),
-        subject: match spec.settings.development {
-            true => CaSubject::development(),
-            false => CaSubject::default(),
-        },
-    };
-    let signed = upstream::sign(upstream, request, &key, entropy, spec.now).await?;
+    let validity = Validity::issued_at(spec.now, Duration::from_secs(spec.settings.ca_ttl_seconds));
+    let (key, signed) = upstream::certify_new_key(
+        upstream,
+        spec.trust_domain,
+        validity,
+        spec.subject(),
+        entropy,
+        spec.now,
+    )
+    .await?;
     let parsed = CaCertificate::parse(&signed.certificate)?;
     let authority = Authority {
         vault_record: format!("authority-{}", parsed.id()),
@@ -180,7 +181,7 @@ fn kid(spki: &[u8]) -> String {
 ///
 /// # Errors
 /// If the key does not belong to the authority, or signing fails.
-pub fn prove_key_usable(
+pub(super) fn prove_key_usable(
     authority: &Authority,
     key: &AuthorityKey,
     node_id: u64,

@@ -1,18 +1,19 @@
 //! The job that automatically prepares, proves, publishes, activates and retires authorities.
 //!
-//! The next steps are a function of state and time ([`mod@plan`]) and are recomputed on every run, so any server can
+//! The next steps are a function of state and time (`mintmark_state::rotation`) and are recomputed on every run, so any server can
 //! resume an interrupted rotation. The leader acts first. A follower takes over an overdue step, because the leader may
 //! be sealed; the state rejects a step that was already taken. A cold start needs no operator.
 //!
 //! The same job performs operator-requested replacements, and replaces the vault's data key and the trust-domain key.
-//! The schedule is in `mintmark_identity::rotation`, and `state::acknowledgements` tracks pending acknowledgements.
-
-pub use mintmark_state::rotation as plan;
+//! The schedule is in `mintmark_identity::rotation`, and the state tracks pending acknowledgements.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::vault::keyring::{
+    Keyring, KeyringError, RecordKind, SealedRecord, authority_record_name,
+};
 use mintmark_consensus::{Consensus, ProposeError, RaftRole};
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::raft::v1::{
@@ -25,11 +26,9 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
 use thiserror::Error;
 use tokio::time::Instant;
 
-use self::plan::{RotationStep, authorities_needing_key_proof, due_steps};
 use super::data_key::{DataKeyError, DataKeyStepDraft};
 use super::lifecycle::{
     LifecycleError, NewAuthoritySpec, create_authority, create_intermediate_authority,
@@ -38,6 +37,9 @@ use super::lifecycle::{
 use super::trust_domain_key_change;
 use super::upstream::{UpstreamError, UpstreamSetting};
 use mintmark_state::authority_kind_name;
+use mintmark_state::rotation::{
+    RotationStep, authorities_needing_key_proof, due_steps, is_private_key_needed,
+};
 
 /// How often the job runs unless it is woken earlier.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,30 +75,24 @@ pub enum RotationError {
 }
 
 #[derive(Debug, Clone)]
-pub struct AuthorityRotation(Arc<RotationJob>);
+pub struct AuthorityRotation(pub(super) Arc<RotationJob>);
 
 #[derive(Debug)]
-struct RotationJob {
-    host: Host,
-    consensus: Consensus,
+pub(super) struct RotationJob {
+    pub host: Host,
+    pub consensus: Consensus,
     keyring: Arc<Keyring>,
-    upstream: UpstreamSetting,
+    pub upstream: UpstreamSetting,
     loop_waker: LoopWaker,
 }
 
 impl AuthorityRotation {
     #[must_use]
-    pub fn start(
-        host: Host,
-        consensus: Consensus,
-        keyring: Arc<Keyring>,
-        upstream: UpstreamSetting,
-        tasks: &Tasks,
-    ) -> Self {
+    pub(crate) fn start(keyring: Arc<Keyring>, upstream: UpstreamSetting, tasks: &Tasks) -> Self {
         let wake = LoopWaker::new();
         let rotation = Self(Arc::new(RotationJob {
-            host,
-            consensus,
+            host: keyring.host.clone(),
+            consensus: keyring.consensus.clone(),
             keyring,
             upstream,
             loop_waker: wake.clone(),
@@ -143,7 +139,7 @@ impl AuthorityRotation {
         while schedule.next().await {
             if proofs.may_try() {
                 let outcome = job.prove_all().await;
-                proofs.note(&outcome, job.host.entropy.as_ref());
+                proofs.record(&outcome, job.host.entropy.as_ref());
             }
             let (now, node_id) = (job.host.clock.now(), job.keyring.node_id());
             let steps = job.consensus.read(|state| due_steps(state, node_id, now));
@@ -186,7 +182,7 @@ impl StepAttempt {
         self.not_before.is_none_or(|at| Instant::now() >= at)
     }
 
-    fn note(&mut self, outcome: &Result<(), RotationError>, entropy: &dyn Entropy) {
+    fn record(&mut self, outcome: &Result<(), RotationError>, entropy: &dyn Entropy) {
         match outcome {
             Ok(()) => {
                 self.not_before = None;
@@ -217,14 +213,14 @@ impl RotationJob {
                     .collect();
             let in_use: BTreeSet<String> = state
                 .all_authorities()
-                .filter(|authority| plan::is_private_key_needed(authority))
+                .filter(|authority| is_private_key_needed(authority))
                 .map(|authority| authority.id.clone())
                 .collect();
             let oldest = state.wrapped_data_keys(node_id).next();
             (due, in_use, oldest.map_or(0, |key| key.version))
         });
         self.keyring.retain_authority_keys(&in_use);
-        self.keyring.vault().forget_data_keys_before(data_key);
+        self.keyring.vault.forget_data_keys_before(data_key);
         for (authority, record) in due? {
             let key = self.keyring.authority_key(&authority.id, &record)?;
             let signature = prove_key_usable(&authority, &key, node_id)?;
@@ -246,7 +242,7 @@ impl RotationJob {
             return;
         }
         let outcome = self.perform(step).await;
-        attempt.note(&outcome, self.host.entropy.as_ref());
+        attempt.record(&outcome, self.host.entropy.as_ref());
         match outcome {
             Ok(()) => {
                 match step {
@@ -327,25 +323,14 @@ impl RotationJob {
         cold_start: bool,
         actor: Actor,
     ) -> Result<String, RotationError> {
-        let node_id = self.keyring.node_id();
-        let (trust_domain, settings, cluster_id, wrapped) = self
+        let (trust_domain, settings) = self
             .consensus
-            .read(|state| {
-                let wrapped = state.wrapped_data_key(node_id).cloned();
-                let cluster = (state.trust_domain(), state.settings(), state.cluster_id());
-                match cluster {
-                    (Some(domain), Some(settings), Some(id)) => {
-                        Some((domain.clone(), settings.clone(), id, wrapped))
-                    }
-                    _ => None,
-                }
-            })
+            .read(|state| Some((state.trust_domain()?.clone(), state.settings()?.clone())))
             .ok_or(RotationError::NotInitialized)?;
-        let wrapped = wrapped.ok_or(KeyringError::NoWrappedDataKey)?;
         // Fail before generating keys if this server is sealed.
-        self.keyring.data_key(&cluster_id, &wrapped)?;
+        self.keyring.newest_data_key()?;
         let (trust_domain, settings) = (&trust_domain, &settings);
-        let plan = NewAuthoritySpec {
+        let spec = NewAuthoritySpec {
             trust_domain,
             settings,
             kind,
@@ -354,22 +339,18 @@ impl RotationJob {
         let entropy = self.host.entropy.as_ref();
         let made = match (&self.upstream, kind) {
             (UpstreamSetting::Authority(upstream), AuthorityKind::X509) => {
-                create_intermediate_authority(&plan, &**upstream, entropy).await?
+                create_intermediate_authority(&spec, &**upstream, entropy).await?
             }
             // A self-signed authority would change the root that relying parties trust, which requires `upstream.none`.
-            (UpstreamSetting::Unset, AuthorityKind::X509) if self.is_below_another() => {
+            (UpstreamSetting::Unset, AuthorityKind::X509) if self.has_upstream_chain() => {
                 return Err(LifecycleError::from(UpstreamError::NotConfigured).into());
             }
-            _ => create_authority(&plan, entropy)?,
+            _ => create_authority(&spec, entropy)?,
         };
         let id = made.authority.id.clone();
-        let key = self.keyring.seal_record(
-            &cluster_id,
-            &wrapped,
-            &authority_record_name(&made.authority),
-            &made.key,
-            self.host.entropy.as_ref(),
-        )?;
+        // An upstream may have taken a while, so the data key is read again.
+        let name = authority_record_name(&made.authority);
+        let key = self.keyring.seal(RecordKind::Authority, &name, &made.key)?;
         let (authority, key) = (Some(made.authority), Some(key));
         let body = PrepareAuthority {
             authority,
@@ -383,7 +364,7 @@ impl RotationJob {
     }
 
     /// Returns true if the newest X.509 authority was signed by an upstream CA.
-    fn is_below_another(&self) -> bool {
+    fn has_upstream_chain(&self) -> bool {
         self.consensus.read(|state| {
             let newest = state
                 .authorities(AuthorityKind::X509)

@@ -1,63 +1,82 @@
-//! Statements of this trust domain: its bundle, signed by the key that joiners pin.
+//! Signs trust statements: the bundle, signed with the trust-domain key that joining nodes pin.
 //!
-//! Always: a statement says what this server has applied, and when; it is made only by a server whose vault is open, and
-//! for one nonce. Those who send none share one, because a change of the bundle makes every agent ask at once.
-//!
-//! Not here: how it is signed and verified (`mintmark_identity::statement`).
+//! A statement contains the state that this server has applied, the time, and the caller's nonce. Requests without a
+//! nonce share one statement, because a change of the bundle makes every agent request it at once.
+//! `mintmark_identity::statement` defines the signature.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::statement::{
-    StatementError, TrustDomainKeyPin, sign_trust_statement, trust_domain_key_pin,
-};
+use mintmark_identity::statement::{StatementError, TrustDomainKeyPin, trust_domain_key_pin};
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
+use mintmark_state::State;
 use prost::Message;
 use thiserror::Error;
 
-use mintmark_state::State;
+use crate::vault::keyring::{Keyring, KeyringError, SealedTrustDomainKey};
 
-/// Why no statement can be made.
+/// An error signing a statement.
 #[derive(Debug, Error)]
 pub enum MakeStatementError {
-    /// The key cannot be opened.
     #[error("the trust-domain key cannot be opened")]
     Keyring(#[from] KeyringError),
-    /// The key cannot sign.
     #[error("the statement cannot be signed")]
     Sign(#[from] StatementError),
 }
 
-/// What a statement is made of; copied out of the state.
-pub struct StatementDraft {
-    statement: Statement,
-    certificate: Vec<u8>,
-    sealed: SealedRecord,
+/// Signs statements of the current state.
+#[derive(Debug, Clone)]
+pub struct StatementSigner {
+    keyring: Arc<Keyring>,
+    /// The last statement without a nonce.
+    cached: Arc<Mutex<Option<(Statement, GetStatementResponse)>>>,
 }
 
-impl StatementDraft {
-    /// Reads the state.
+impl StatementSigner {
+    pub(crate) fn new(keyring: Arc<Keyring>) -> Self {
+        Self {
+            keyring,
+            cached: Arc::default(),
+        }
+    }
+
+    /// Signs a statement. Without a nonce, returns the previous one if only its time would differ.
     ///
     /// # Errors
-    /// When there is no cluster yet, or this server has no part in its vault.
-    pub fn from_state(
+    /// If there is no cluster yet, or this server is sealed.
+    pub fn sign(&self, nonce: Vec<u8>) -> Result<GetStatementResponse, MakeStatementError> {
+        let consensus = &self.keyring.consensus;
+        let (mut statement, key) = consensus.read(|state| self.draft(state, nonce))?;
+        if !statement.nonce.is_empty() {
+            return self.sign_draft(&statement, &key);
+        }
+        // Held while signing, so that concurrent requests share the result.
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((previous, signed)) = &*cached {
+            let now_ms = std::mem::replace(&mut statement.time_ms, previous.time_ms);
+            if statement == *previous && key.certificate == signed.trust_domain_key_certificate {
+                return Ok(signed.clone());
+            }
+            statement.time_ms = now_ms;
+        }
+        let signed = self.sign_draft(&statement, &key)?;
+        *cached = Some((statement, signed.clone()));
+        Ok(signed)
+    }
+
+    fn draft(
+        &self,
         state: &State,
-        node_id: u64,
         nonce: Vec<u8>,
-        now: Timestamp,
-    ) -> Result<Self, KeyringError> {
+    ) -> Result<(Statement, SealedTrustDomainKey), KeyringError> {
         let missing = || KeyringError::NotInitialized;
-        let key = state.trust_domain_key().ok_or_else(missing)?;
-        let trust_domain = state.trust_domain().ok_or_else(missing)?;
         let statement = Statement {
-            trust_domain: trust_domain.to_string(),
+            trust_domain: state.trust_domain().ok_or_else(missing)?.to_string(),
             cluster_id: state.cluster_id().ok_or_else(missing)?.to_vec(),
             epoch: state.epoch(),
             bundle_document: state.bundle_document().ok_or_else(missing)?,
             sequence: state.bundle_sequence(),
-            time_ms: now.unix_millis(),
+            time_ms: self.keyring.host.clock.now().unix_millis(),
             nonce,
             log_vkey: state
                 .log_verifier()
@@ -65,65 +84,31 @@ impl StatementDraft {
                 .unwrap_or_default(),
             authorities: state.public_bundle_authorities(),
         };
-        Ok(Self {
-            statement,
-            certificate: key.certificate.clone(),
-            sealed: SealedRecord::find(state, node_id, &key.vault_record)?,
-        })
+        let key = SealedTrustDomainKey::find(state, self.keyring.node_id())?;
+        Ok((statement, key))
     }
 
-    /// Signs it.
-    ///
-    /// # Errors
-    /// When the vault is sealed.
-    pub fn sign(self, keyring: &Keyring) -> Result<GetStatementResponse, MakeStatementError> {
-        let key = keyring.trust_domain_key(&self.certificate, &self.sealed)?;
-        let statement = self.statement.encode_to_vec();
-        let signatures = sign_trust_statement(key.key(), &statement)?;
+    fn sign_draft(
+        &self,
+        statement: &Statement,
+        sealed: &SealedTrustDomainKey,
+    ) -> Result<GetStatementResponse, MakeStatementError> {
+        let key = self.keyring.trust_domain_key(sealed)?;
+        let statement = statement.encode_to_vec();
+        let signatures = key.sign_statement(&statement)?;
         Ok(GetStatementResponse {
             statement,
             native_signature: signatures.native,
             alternative_signature: signatures.alternative,
-            trust_domain_key_certificate: self.certificate,
+            trust_domain_key_certificate: sealed.certificate.clone(),
         })
     }
 }
 
-/// The last statement without a nonce, and what it says.
-#[derive(Debug, Default)]
-pub struct StatementCache(Mutex<Option<(Statement, GetStatementResponse)>>);
-
-impl StatementCache {
-    /// Signs a draft, unless that was done with the same content before.
-    ///
-    /// # Errors
-    /// When the vault is sealed.
-    pub fn sign(
-        &self,
-        mut draft: StatementDraft,
-        keyring: &Keyring,
-    ) -> Result<GetStatementResponse, MakeStatementError> {
-        // Held while it is signed: whoever asks meanwhile gets the same.
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((said, signed)) = &*last {
-            let now_ms = std::mem::replace(&mut draft.statement.time_ms, said.time_ms);
-            if draft.statement == *said && draft.certificate == signed.trust_domain_key_certificate
-            {
-                return Ok(signed.clone());
-            }
-            draft.statement.time_ms = now_ms;
-        }
-        let says = draft.statement.clone();
-        let signed = draft.sign(keyring)?;
-        *last = Some((says, signed.clone()));
-        Ok(signed)
-    }
-}
-
-/// The hash of a trust-domain key's certificate that join lines pin.
+/// Returns the pin of a trust-domain key, given its certificate.
 ///
 /// # Errors
-/// When the certificate is none of a trust-domain key.
+/// If the certificate is malformed or not hybrid.
 pub fn trust_domain_pin(certificate: &[u8]) -> Result<TrustDomainKeyPin, StatementError> {
     trust_domain_key_pin(&CaCertificate::parse(certificate)?)
 }

@@ -4,6 +4,10 @@
 //! current key, so that no server has to request one. `mintmark_state::State::key_change` determines when the key is
 //! due and how servers switch to it.
 
+use crate::vault::keyring::{Keyring, KeyringError};
+use crate::vault::trust_domain_key::{
+    TRUST_DOMAIN_KEY_RECORD, TrustDomainKey, TrustDomainKeyError,
+};
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::peer_certificate::PeerName;
@@ -12,17 +16,12 @@ use mintmark_proto::mintmark::raft::v1::{ReplaceTrustDomainKey, command};
 use mintmark_proto::mintmark::state::v1::{
     PeerCertificate, TrustDomainKey as KeyRecord, WrappedDataKey,
 };
-use mintmark_vault::keyring::{Keyring, KeyringError};
-use mintmark_vault::trust_domain_key::{
-    TRUST_DOMAIN_KEY_RECORD, TrustDomainKey, TrustDomainKeyError,
-};
 
-use super::statement::trust_domain_pin;
 use mintmark_state::State;
 
 /// The inputs for a new key, copied out of the state.
 #[derive(Debug)]
-pub struct TrustDomainKeyDraft {
+pub(super) struct TrustDomainKeyDraft {
     trust_domain: TrustDomain,
     epoch: u64,
     cluster_id: [u8; 16],
@@ -62,10 +61,9 @@ impl TrustDomainKeyDraft {
         entropy: &dyn Entropy,
     ) -> Result<command::Body, KeyringError> {
         // Fail before generating a key if this server is sealed.
-        keyring.data_key(&self.cluster_id, &self.data_key)?;
+        let data_key = keyring.vault.data_key(&self.cluster_id, &self.data_key)?;
         let key = TrustDomainKey::generate(&self.trust_domain, entropy)?;
-        let pin =
-            trust_domain_pin(key.certificate()).map_err(|_| TrustDomainKeyError::NotHybrid)?;
+        let pin = key.pin()?;
         let certify = |server: &PeerCertificate| -> Result<PeerCertificate, TrustDomainKeyError> {
             let present = Certificate::parse(&server.certificate)
                 .map_err(|_| TrustDomainKeyError::UnreadablePeerCertificate(server.node_id))?;
@@ -81,9 +79,7 @@ impl TrustDomainKeyDraft {
         };
         let certificates: Result<Vec<_>, _> = self.servers.iter().map(certify).collect();
         let name = format!("{TRUST_DOMAIN_KEY_RECORD}/{}", hex::encode(pin));
-        let bytes = key.key().to_bytes().map_err(TrustDomainKeyError::Key)?;
-        let record =
-            keyring.seal_record(&self.cluster_id, &self.data_key, &name, &bytes, entropy)?;
+        let record = data_key.seal(&name, &key.to_bytes()?, entropy)?;
         Ok(command::Body::ReplaceTrustDomainKey(
             ReplaceTrustDomainKey {
                 key: Some(KeyRecord {

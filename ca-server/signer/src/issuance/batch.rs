@@ -1,10 +1,8 @@
 //! Commits intents to the replicated log in batches.
 //!
-//! Always: a [`Committed`] is made here and nowhere else, after this server applied the command that
-//! accepted the intent; it is not `Clone` and is never written down. Intents wait for others to share
-//! their command only while an earlier command is being committed.
-//!
-//! Not here: the decision (`state::issuance`), the signature (`release`).
+//! A `Committed` is created only here, after this server has applied the command that accepted the intent. It is not
+//! `Clone` and is never stored. Intents wait to share a command only while an earlier command is being committed.
+//! `mintmark_state` decides whether an intent is accepted, and `release` signs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,7 +25,6 @@ use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::admission::{Admission, Overloaded};
 use super::prepared::PreparedSvid;
 use mintmark_state::{FORMAT_FIRST, ISSUANCE_CLOCK_SKEW_MAX, State, intent_format};
 
@@ -41,8 +38,8 @@ const COMMAND_SPACING_MIN: Duration = Duration::from_millis(2);
 const INTENT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// If the leader sheds an intent that this server's clock finds valid by this margin, the two clocks differ.
 const CLOCK_FAULT_MARGIN: Duration = Duration::from_secs(2);
-/// How often other tasks have their turn before a command is made: a connection reads a request, and the request
-/// is prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
+/// How often the worker yields before it builds a command, so that a connection can read a request and the request
+/// can be prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
 const YIELDS_BEFORE_BATCH: usize = 3;
 /// Intents being committed at once: 13,000 a second at a commit latency of 300 ms.
 const IN_FLIGHT_INTENTS_MAX: usize = 4096;
@@ -51,7 +48,20 @@ const IN_FLIGHT_COMMANDS_MAX: usize = 128;
 /// Requests that may wait to be put into a command. More than admission lets through, so operators find room.
 const QUEUE_MAX: usize = 4096;
 
-/// Where a leaf stands in the audit log.
+/// The request was shed. Nothing was issued or logged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("the server is overloaded; retry in {} ms", .retry_after.as_millis())]
+pub struct Overloaded {
+    pub retry_after: Duration,
+}
+
+/// The server's admission control, which knows how long an overloaded caller should back off.
+pub trait LoadShedder: std::fmt::Debug + Send + Sync {
+    /// Records that `count` SVIDs were shed, and returns the error for their caller.
+    fn shed(&self, count: usize) -> Overloaded;
+}
+
+/// The position of an event in the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeafPosition {
     /// Epoch of the log.
@@ -60,35 +70,33 @@ pub struct LeafPosition {
     pub index: u64,
 }
 
-/// Something whose intent was accepted by `apply()` on this server.
+/// A prepared SVID whose intent was accepted by `apply()` on this server.
 #[derive(Debug)]
 #[must_use = "an accepted intent that is not signed stays a leaf without an SVID"]
-pub struct Committed<P> {
+pub(crate) struct Committed<P> {
     prepared: P,
     leaf: LeafPosition,
     accepted_at: BootInstant,
 }
 
 impl<P: PreparedSvid> Committed<P> {
-    /// What was agreed to.
     #[must_use]
     pub fn prepared(&self) -> &P {
         &self.prepared
     }
 
-    /// Its place in the audit log.
     #[must_use]
     pub fn leaf(&self) -> LeafPosition {
         self.leaf
     }
 
-    /// When this server learned of it.
+    /// Returns when this server applied the intent.
     #[must_use]
     pub fn accepted_at(&self) -> BootInstant {
         self.accepted_at
     }
 
-    /// As if `apply()` had accepted it.
+    /// Creates one without a commit, for tests.
     #[cfg(test)]
     pub(super) fn accepted(prepared: P, accepted_at: BootInstant) -> Self {
         Self {
@@ -98,27 +106,21 @@ impl<P: PreparedSvid> Committed<P> {
         }
     }
 
-    /// Uses it up.
     pub(super) fn into_prepared(self) -> P {
         self.prepared
     }
 }
 
-/// Why an intent was not committed.
+/// A failure to commit an intent.
 #[derive(Debug, Clone, Error)]
 pub enum CommitError {
-    /// `apply()` refused it; a leaf says so, unless it was stale.
+    /// `apply()` denied the intent, with an audit event unless it was stale.
     #[error("refused: {detail}")]
-    Refused {
-        /// On what ground.
-        kind: Refusal,
-        /// Explanation of the refusal.
-        detail: String,
-    },
-    /// The command was not accepted by the log, or its fate is unknown.
+    Refused { kind: Refusal, detail: String },
+    /// The command was not accepted by the log, or its outcome is unknown.
     #[error("the cluster did not take the request")]
     Propose(#[source] ProposeError),
-    /// Too much is waiting, or the intent has waited too long. It is in no log.
+    /// The queue is full, or the intent has waited too long. It was not logged.
     #[error(transparent)]
     Overloaded(Overloaded),
     /// The server is shutting down.
@@ -134,7 +136,7 @@ pub enum CommitError {
     },
 }
 
-/// Intents of one caller that travel together.
+/// Intents of one caller, which share a command.
 struct IntentGroup {
     actor: Option<Actor>,
     intents: Vec<Intent>,
@@ -149,11 +151,11 @@ struct IntentGroupResult {
     items: Vec<ItemResult>,
 }
 
-/// Hands intents to the log.
+/// Proposes intents in batches.
 #[derive(Debug, Clone)]
-pub struct IntentBatcher {
+pub(crate) struct IntentBatcher {
     consensus: Consensus,
-    admission: Admission,
+    shedder: Arc<dyn LoadShedder>,
     queue: mpsc::Sender<IntentGroup>,
 }
 
@@ -161,9 +163,14 @@ pub struct IntentBatcher {
 type Proposal = BoxFuture<'static, Result<CommandResult, ProposeError>>;
 
 impl IntentBatcher {
-    /// Starts the task that makes commands of intents.
+    /// Starts the task that batches intents into commands.
     #[must_use]
-    pub fn start(consensus: Consensus, admission: Admission, host: &Host, tasks: &Tasks) -> Self {
+    pub fn start(
+        consensus: Consensus,
+        shedder: Arc<dyn LoadShedder>,
+        host: &Host,
+        tasks: &Tasks,
+    ) -> Self {
         let log = consensus.clone();
         let propose = move |batch, actor: Option<Actor>| -> Proposal {
             let log = log.clone();
@@ -173,20 +180,20 @@ impl IntentBatcher {
                 Ok(applied.await?.result)
             })
         };
-        Self::start_with(Box::new(propose), consensus, admission, host, tasks)
+        Self::start_with(Box::new(propose), consensus, shedder, host, tasks)
     }
 
     fn start_with(
         propose: Proposer,
         consensus: Consensus,
-        admission: Admission,
+        shedder: Arc<dyn LoadShedder>,
         host: &Host,
         tasks: &Tasks,
     ) -> Self {
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
         let worker = BatchWorker {
             propose,
-            admission: admission.clone(),
+            shedder: Arc::clone(&shedder),
             clock: Arc::clone(&host.clock),
             jobs,
             pending: VecDeque::new(),
@@ -196,13 +203,13 @@ impl IntentBatcher {
         tasks.spawn("issuance batches", worker.run());
         Self {
             consensus,
-            admission,
+            shedder,
             queue,
         }
     }
 
-    /// Commits what was prepared, in order. `actor` is set when the leaves must name somebody else
-    /// than this server and the requesting agent.
+    /// Commits the prepared SVIDs, in order. `actor` is set when the audit events must name an actor other than
+    /// this server and the requesting agent.
     pub async fn commit<P: PreparedSvid>(
         &self,
         actor: Option<Actor>,
@@ -256,7 +263,7 @@ impl IntentBatcher {
             };
             let sent = self.queue.try_send(job).map_err(|error| match error {
                 mpsc::error::TrySendError::Full(_) => {
-                    CommitError::Overloaded(self.admission.shed(part.len()))
+                    CommitError::Overloaded(self.shedder.shed(part.len()))
                 }
                 mpsc::error::TrySendError::Closed(_) => CommitError::ShuttingDown,
             });
@@ -274,7 +281,7 @@ impl IntentBatcher {
     }
 }
 
-/// Joins what was prepared with what the state said to each.
+/// Pairs each prepared SVID with the result of its intent.
 fn pair<P: PreparedSvid>(
     part: Vec<P>,
     result: Result<IntentGroupResult, CommitError>,
@@ -310,7 +317,7 @@ type Proposer = Box<dyn Fn(IssueBatch, Option<Actor>) -> Proposal + Send>;
 
 struct BatchWorker {
     propose: Proposer,
-    admission: Admission,
+    shedder: Arc<dyn LoadShedder>,
     clock: Arc<dyn Clock>,
     jobs: mpsc::Receiver<IntentGroup>,
     /// Taken from `jobs` for the next command, oldest first.
@@ -372,7 +379,7 @@ impl BatchWorker {
                     }
                 },
             };
-            // What did not fit into the pipeline needs its deadline.
+            // Intents that did not fit into the pipeline need a deadline.
             if wake_at.is_none() && !self.pending.is_empty() {
                 continue;
             }
@@ -391,10 +398,10 @@ impl BatchWorker {
                     }
                     None => break,
                 },
-                () = sleep_until(wake_at) => self.drop_useless(),
+                () = sleep_until(wake_at) => self.drop_stale(),
             }
         }
-        // What was proposed may be applied; its callers still want to know.
+        // Proposed commands may still be applied, and their callers wait for the results.
         while self.pipeline.running.next().await.is_some() {}
     }
 
@@ -402,7 +409,7 @@ impl BatchWorker {
         self.pending.iter().map(|job| job.intents.len()).sum()
     }
 
-    /// Takes what else is there already, so that a burst becomes one command.
+    /// Drains the queue, so that a burst becomes one command.
     fn take_waiting(&mut self) {
         let mut intents = self.pending_intents();
         while intents < BATCH_INTENTS_MAX {
@@ -413,7 +420,7 @@ impl BatchWorker {
     }
 
     /// Drops the intents of callers that have gone, and sheds those that have waited too long.
-    fn drop_useless(&mut self) {
+    fn drop_stale(&mut self) {
         let now = Instant::now();
         for job in std::mem::take(&mut self.pending) {
             if job.reply.is_closed() {
@@ -422,7 +429,7 @@ impl BatchWorker {
             if now < job.queued_at + INTENT_WAIT_MAX {
                 self.pending.push_back(job);
             } else {
-                job.shed(&self.admission);
+                job.shed(&*self.shedder);
             }
         }
     }
@@ -432,7 +439,7 @@ impl BatchWorker {
             tokio::task::yield_now().await;
             self.take_waiting();
         }
-        self.drop_useless();
+        self.drop_stale();
         while !self.pending.is_empty() && self.pipeline.has_room() {
             let mut batch = next_batch(&mut self.pending);
             let actor = batch.first().and_then(|job| job.actor.clone());
@@ -443,10 +450,10 @@ impl BatchWorker {
             }
             let sent = intents.len();
             let proposal = (self.propose)(IssueBatch { intents }, actor);
-            let (admission, clock) = (self.admission.clone(), Arc::clone(&self.clock));
+            let (shedder, clock) = (Arc::clone(&self.shedder), Arc::clone(&self.clock));
             self.pipeline.push(sent, async move {
                 let result = proposal.await;
-                distribute(batch, sent, result, &admission, clock.now());
+                distribute(batch, sent, result, &*shedder, clock.now());
             });
         }
     }
@@ -463,8 +470,8 @@ impl IntentGroup {
         })
     }
 
-    fn shed(self, admission: &Admission) {
-        let shed = admission.shed(self.intents.len());
+    fn shed(self, shedder: &dyn LoadShedder) {
+        let shed = shedder.shed(self.intents.len());
         let _ = self.reply.send(Err(CommitError::Overloaded(shed)));
     }
 }
@@ -498,7 +505,7 @@ fn distribute(
     batch: Vec<IntentGroup>,
     sent: usize,
     result: Result<CommandResult, ProposeError>,
-    admission: &Admission,
+    shedder: &dyn LoadShedder,
     now: Timestamp,
 ) {
     let result = match result {
@@ -512,7 +519,7 @@ fn distribute(
             })
         }
         Err(ProposeError::Overloaded) => {
-            return batch.into_iter().for_each(|job| job.shed(admission));
+            return batch.into_iter().for_each(|job| job.shed(shedder));
         }
         Err(error) => Err(CommitError::Propose(error)),
     };

@@ -20,17 +20,17 @@ use super::IssueError;
 use super::subject::{POD_SVID_TTL_MIN, ResolvedSubject};
 
 /// Version of the certificate and token profiles, recorded with every SVID.
-pub const PROFILE_VERSION: u32 = 1;
+const PROFILE_VERSION: u32 = 1;
 
 /// An SVID that is ready to be proposed.
-pub trait PreparedSvid: Send + 'static {
+pub(crate) trait PreparedSvid: Send + 'static {
     /// Returns the intent that the replicated state accepts or rejects.
     fn intent(&self) -> &Intent;
 }
 
 /// The authority that will sign.
 #[derive(Debug, Clone)]
-pub struct IssuingAuthority {
+pub(super) struct IssuingAuthority {
     pub authority_id: String,
     /// Its unsealed key.
     pub key: Arc<AuthorityKey>,
@@ -40,7 +40,7 @@ pub struct IssuingAuthority {
 
 /// An X.509-SVID that is not committed yet.
 #[derive(Debug)]
-pub struct PreparedX509 {
+pub(super) struct PreparedX509 {
     pub(super) intent: Intent,
     pub(super) tbs: PreparedTbs,
     pub(super) issuing_authority: IssuingAuthority,
@@ -118,7 +118,7 @@ impl PreparedX509 {
 
 /// A JWT-SVID that is not committed yet.
 #[derive(Debug)]
-pub struct PreparedJwt {
+pub(super) struct PreparedJwt {
     pub(super) intent: Intent,
     pub(super) signing_input: JwtSigningInput,
     pub(super) issuing_authority: IssuingAuthority,

@@ -1,4 +1,4 @@
-//! Signs committed SVIDs. Only a [`Committed`] can be signed, and only once.
+//! Signs committed SVIDs. Only a `Committed` can be signed, and only once.
 //!
 //! Before signing, the server checks that:
 //!
@@ -96,7 +96,7 @@ impl std::fmt::Debug for SignedJwt {
 
 /// The quorum age and clock state, checked before signing.
 #[derive(Debug, Clone, Copy)]
-pub struct QuorumStatus {
+pub(super) struct QuorumStatus {
     /// `None` if there has been no contact with a quorum.
     pub time_since_quorum: Option<Duration>,
     pub clock: ClockState,
@@ -109,7 +109,7 @@ pub struct QuorumStatus {
 ///
 /// # Errors
 /// Returns the first check that fails.
-pub fn check_still_allowed<P: PreparedSvid>(
+pub(super) fn check_still_allowed<P: PreparedSvid>(
     committed: &Committed<P>,
     state: &State,
     quorum_status: QuorumStatus,
@@ -210,7 +210,7 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
 ///
 /// # Errors
 /// Fails if signing fails or the result differs from the intent.
-pub fn sign_x509(
+pub(super) fn sign_x509(
     committed: Committed<PreparedX509>,
     verifier: &mut X509SvidVerifier<'_>,
     now: Timestamp,
@@ -256,7 +256,7 @@ pub fn sign_x509(
 ///
 /// # Errors
 /// Fails if signing fails or the result differs from the intent.
-pub fn sign_jwt(
+pub(super) fn sign_jwt(
     committed: Committed<PreparedJwt>,
     verifier: &mut X509SvidVerifier<'_>,
     now: Timestamp,

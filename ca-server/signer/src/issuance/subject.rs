@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_governance::operator::OperatorId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::Serial;
 use mintmark_identity::validity::{TtlPolicy, Validity};
@@ -71,14 +71,14 @@ pub enum SvidSubject {
 
 /// Kind of SVID, which decides its lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SvidForm {
+pub(super) enum SvidForm {
     X509,
     Jwt,
 }
 
 /// A subject with all the fields of its SVID.
 #[derive(Debug, Clone)]
-pub struct ResolvedSubject {
+pub(super) struct ResolvedSubject {
     pub spiffe_id: SpiffeId,
     /// The validity, before it is capped at the authority's expiry.
     pub validity: Validity,
@@ -101,7 +101,7 @@ impl SvidSubject {
     ///
     /// # Errors
     /// Fails if it does not exist.
-    pub fn resolve(
+    pub(super) fn resolve(
         &self,
         state: &State,
         form: SvidForm,

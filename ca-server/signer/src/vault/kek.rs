@@ -177,7 +177,11 @@ impl KekSource {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn create_if_absent(&self, disk: &dyn Disk, entropy: &dyn Entropy) -> Result<(), KekError> {
+    pub(super) fn create_if_absent(
+        &self,
+        disk: &dyn Disk,
+        entropy: &dyn Entropy,
+    ) -> Result<(), KekError> {
         let Self::File(path) = self else {
             return Ok(());
         };
@@ -286,8 +290,19 @@ struct SealedFile {
     sealed: String,
 }
 
+/// Checks the KEK against a server's vault file. Succeeds if either of them is missing.
+///
+/// # Errors
+/// [`KekError::WrongKey`] if the KEK does not decrypt the file, or another error if either cannot be used.
+pub fn check_kek(disk: &dyn Disk, vault_file: &Path, source: &KekSource) -> Result<(), KekError> {
+    match SealedKeyPair::read(disk, vault_file)? {
+        Some(sealed) => sealed.open(disk, source).map(drop),
+        None => Ok(()),
+    }
+}
+
 /// The vault key pair as stored on disk.
-pub struct SealedKeyPair {
+pub(super) struct SealedKeyPair {
     path: PathBuf,
     cost: Option<PassphraseCost>,
     salt: Vec<u8>,

@@ -12,7 +12,7 @@ use thiserror::Error;
 use zeroize::Zeroizing;
 
 /// Length of an AES-256-GCM key in bytes.
-pub const KEY_BYTES: usize = 32;
+pub(crate) const KEY_BYTES: usize = 32;
 
 /// Domain separator for the associated data, so that a sealed record cannot be opened in another context.
 const CONTEXT: &[u8] = b"mintmark-vault-v1\0";
@@ -32,7 +32,7 @@ pub enum SealError {
 
 /// The context that a sealed record is bound to.
 #[derive(Debug, Clone, Copy)]
-pub struct SealContext<'a> {
+pub(crate) struct SealContext<'a> {
     /// The 16-byte cluster ID, or empty for records that predate the cluster.
     pub cluster_id: &'a [u8],
     /// Version of the sealing key.
@@ -56,7 +56,7 @@ impl SealContext<'_> {
 
 /// A key that seals records.
 #[derive(Clone)]
-pub struct SealKey(Zeroizing<[u8; KEY_BYTES]>);
+pub(crate) struct SealKey(Zeroizing<[u8; KEY_BYTES]>);
 
 impl SealKey {
     #[must_use]

@@ -1,4 +1,4 @@
-//! The trust-domain key: the only long-lived key, which signs peer certificates and statements.
+//! The trust-domain key: the only long-lived key, which signs peer certificates, statements and backups.
 //!
 //! It is a hybrid of P-256 and ML-DSA-65, and both signatures must verify. It is never in the trust bundle and signs no
 //! SVIDs. Servers authenticate each other against its certificate, and joining nodes pin its hash.
@@ -6,6 +6,10 @@
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::key_manager::KeyError;
+use mintmark_identity::statement::{
+    StatementError, StatementSignatures, TrustDomainKeyPin, sign_backup, sign_trust_statement,
+    trust_domain_key_pin,
+};
 use mintmark_identity::svid::x509::authority::{
     CaCertificate, CaCertificateError, SelfSignError, self_signed_authority,
 };
@@ -17,9 +21,10 @@ use mintmark_identity::svid::x509::serial::Serial;
 use mintmark_identity::svid::x509::subject::CaSubject;
 use mintmark_identity::trust_domain::TrustDomain;
 use thiserror::Error;
+use zeroize::Zeroizing;
 
 /// Name of the vault record that holds the key.
-pub const TRUST_DOMAIN_KEY_RECORD: &str = "trust-domain-key";
+pub(crate) const TRUST_DOMAIN_KEY_RECORD: &str = "trust-domain-key";
 
 /// An error creating or using the trust-domain key.
 #[derive(Debug, Error)]
@@ -45,7 +50,7 @@ pub enum TrustDomainKeyError {
 
 /// The trust-domain key with its certificate.
 #[derive(Debug)]
-pub struct TrustDomainKey {
+pub(crate) struct TrustDomainKey {
     authority: CaCertificate,
     key: AuthorityKey,
 }
@@ -75,7 +80,7 @@ impl TrustDomainKey {
     ///
     /// # Errors
     /// If the certificate is malformed, or it or the key is not hybrid.
-    pub fn new(certificate: &[u8], key: AuthorityKey) -> Result<Self, TrustDomainKeyError> {
+    pub(super) fn new(certificate: &[u8], key: AuthorityKey) -> Result<Self, TrustDomainKeyError> {
         let authority =
             CaCertificate::parse(certificate).map_err(TrustDomainKeyError::Certificate)?;
         if !authority.is_hybrid() || !key.is_hybrid() {
@@ -90,10 +95,22 @@ impl TrustDomainKey {
         self.authority.certificate_der()
     }
 
-    /// Returns the private key, for sealing or for signing statements.
-    #[must_use]
-    pub fn key(&self) -> &AuthorityKey {
-        &self.key
+    /// Returns the hash that joining nodes pin.
+    pub fn pin(&self) -> Result<TrustDomainKeyPin, TrustDomainKeyError> {
+        trust_domain_key_pin(&self.authority).map_err(|_| TrustDomainKeyError::NotHybrid)
+    }
+
+    /// Serializes the private key, for sealing.
+    pub fn to_bytes(&self) -> Result<Zeroizing<Vec<u8>>, TrustDomainKeyError> {
+        self.key.to_bytes().map_err(TrustDomainKeyError::Key)
+    }
+
+    pub fn sign_statement(&self, statement: &[u8]) -> Result<StatementSignatures, StatementError> {
+        sign_trust_statement(&self.key, statement)
+    }
+
+    pub fn sign_backup(&self, sha256: &[u8; 32]) -> Result<StatementSignatures, StatementError> {
+        sign_backup(&self.key, sha256)
     }
 
     /// Issues a peer certificate for a server's key. It does not expire, because committed cluster membership

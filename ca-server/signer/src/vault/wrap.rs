@@ -52,7 +52,7 @@ pub enum WrapError {
 
 /// The context that a wrapped data key is bound to, in addition to the recipient's public key.
 #[derive(Debug, Clone, Copy)]
-pub struct WrapContext<'a> {
+pub(crate) struct WrapContext<'a> {
     /// The 16-byte cluster ID.
     pub cluster_id: &'a [u8],
     pub data_key_version: u32,
@@ -86,7 +86,7 @@ impl VaultPublicKey {
     ///
     /// # Errors
     /// [`WrapError::KeyExchangeFailed`] if a key exchange fails.
-    pub fn wrap(
+    pub(crate) fn wrap(
         &self,
         context: &WrapContext<'_>,
         data_key: &SealKey,
@@ -128,7 +128,7 @@ impl fmt::Debug for VaultPublicKey {
 }
 
 /// A server's own vault key pair.
-pub struct VaultKeyPair {
+pub(crate) struct VaultKeyPair {
     x25519: PrivateKey,
     kem: DecapsulationKey,
     /// The serialised pair. It is kept because a deserialised KEM key cannot derive its public key.

@@ -8,33 +8,30 @@ use mintmark_proto::mintmark::raft::v1::intent::{PodSubject, Subject};
 use tokio::time::sleep;
 
 use super::*;
-use crate::api::fixture::TestServer;
-use mintmark_proto::code;
-use crate::issuance::IssueError;
-use crate::request::error::ApiError;
+use crate::testing::{FixedBackoff, TestSigner};
 
 const MS: Duration = Duration::from_millis(1);
 const WAN: Duration = Duration::from_millis(300);
 
-struct Asked(Intent);
+struct TestIntent(Intent);
 
-impl PreparedSvid for Asked {
+impl PreparedSvid for TestIntent {
     fn intent(&self) -> &Intent {
         &self.0
     }
 }
 
 /// A batcher in front of a log that accepts everything after a fixed latency.
-struct Bed {
+struct TestBatcher {
     batcher: IntentBatcher,
     /// The number of intents in each command.
     commands: Arc<Mutex<Vec<usize>>>,
     _tasks: Tasks,
 }
 
-impl Bed {
+impl TestBatcher {
     async fn new(latency: Duration) -> Self {
-        let context = TestServer::new().await.context;
+        let server = TestSigner::new().await;
         let commands = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&commands);
         let propose = move |batch: IssueBatch, _| -> Proposal {
@@ -47,12 +44,12 @@ impl Bed {
                 })
             })
         };
-        let (admission, tasks) = (context.guard.admission, Tasks::new());
+        let tasks = server.tasks;
         let batcher = IntentBatcher::start_with(
             Box::new(propose),
-            context.consensus,
-            admission,
-            &context.host,
+            server.consensus,
+            Arc::new(FixedBackoff),
+            &server.host,
             &tasks,
         );
         Self {
@@ -65,7 +62,7 @@ impl Bed {
     /// Commits `count` intents, and returns how long that took.
     async fn commit(&self, actor: Option<Actor>, count: usize) -> Result<Duration, CommitError> {
         let started = Instant::now();
-        let intents = (0..count).map(|_| Asked(Intent::default())).collect();
+        let intents = (0..count).map(|_| TestIntent(Intent::default())).collect();
         for outcome in self.batcher.commit(actor, intents, None).await {
             drop(outcome?);
         }
@@ -78,16 +75,13 @@ impl Bed {
 }
 
 fn assert_overloaded(error: CommitError) {
-    let error = ApiError::from(IssueError::from(error));
-    assert!(matches!(error, ApiError::Overloaded(_)), "{error}");
-    let expected = (code::OVERLOADED, tonic::Code::ResourceExhausted);
-    assert_eq!(error.error_and_grpc_codes(), expected);
+    assert!(matches!(error, CommitError::Overloaded(_)), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
     const BEYOND: usize = 100;
-    let bed = Bed::new(MS).await;
+    let bed = TestBatcher::new(MS).await;
     // The worker runs only when this task waits, so that everything is asked for before it looks.
     let (mut overloaded, mut waiting) = (0, Vec::new());
     for _ in 0..QUEUE_MAX + BEYOND {
@@ -108,7 +102,7 @@ async fn beyond_the_queue_a_server_says_at_once_that_it_is_overloaded() {
 
 #[tokio::test(start_paused = true)]
 async fn nobody_waits_for_a_timer_while_nothing_is_being_committed() {
-    let bed = Bed::new(MS).await;
+    let bed = TestBatcher::new(MS).await;
     for callers in [1, 1, 8, 1, 64, 8, 1] {
         for took in join_all((0..callers).map(|_| bed.commit(None, 1))).await {
             assert_eq!(took.unwrap(), MS, "{callers} callers");
@@ -122,7 +116,7 @@ async fn over_a_wan_commands_are_pipelined_and_grow_with_the_load() {
     let mut commands = Vec::new();
     // One request every millisecond, for 3 s: 1,000 and 10,000 SVIDs a second.
     for size in [1, 10] {
-        let bed = Bed::new(WAN).await;
+        let bed = TestBatcher::new(WAN).await;
         let request = async |number: u32| {
             sleep(MS * number).await;
             bed.commit(None, size).await.unwrap()
@@ -136,7 +130,7 @@ async fn over_a_wan_commands_are_pipelined_and_grow_with_the_load() {
 
 #[tokio::test(start_paused = true)]
 async fn callers_that_cannot_share_a_command_do_not_split_the_batches_of_others() {
-    let bed = Bed::new(WAN).await;
+    let bed = TestBatcher::new(WAN).await;
     let calls = (0..100).map(|caller| bed.commit(Some(Actor::server(caller % 2 + 1)), 1));
     for took in join_all(calls).await {
         assert_eq!(took.unwrap(), WAN);
@@ -146,7 +140,7 @@ async fn callers_that_cannot_share_a_command_do_not_split_the_batches_of_others(
 
 #[tokio::test(start_paused = true)]
 async fn intents_behind_a_stalled_pipeline_are_shed_and_never_proposed() {
-    let bed = Bed::new(Duration::from_secs(4)).await;
+    let bed = TestBatcher::new(Duration::from_secs(4)).await;
     let late = async {
         sleep(MS).await;
         let started = Instant::now();
@@ -160,7 +154,7 @@ async fn intents_behind_a_stalled_pipeline_are_shed_and_never_proposed() {
 
 #[tokio::test(start_paused = true)]
 async fn intents_of_a_caller_that_has_gone_are_not_proposed() {
-    let bed = Bed::new(MS).await;
+    let bed = TestBatcher::new(MS).await;
     assert!(futures_util::poll!(Box::pin(bed.commit(None, 7))).is_pending());
     bed.commit(None, 1).await.unwrap();
     assert_eq!(bed.commands(), [1]);
@@ -168,44 +162,61 @@ async fn intents_of_a_caller_that_has_gone_are_not_proposed() {
 
 #[tokio::test(start_paused = true)]
 async fn an_intent_that_reaches_the_leader_too_late_is_overload_without_an_audit_event() {
-    let (context, tasks) = (TestServer::new().await.context, Tasks::new());
-    let admission = context.guard.admission.clone();
-    let batcher = IntentBatcher::start(context.consensus.clone(), admission, &context.host, &tasks);
-    let validity = Validity::issued_at(context.host.clock.now(), Duration::from_secs(3_600));
+    let server = TestSigner::new().await;
+    let batcher = IntentBatcher::start(
+        server.consensus.clone(),
+        Arc::new(FixedBackoff),
+        &server.host,
+        &server.tasks,
+    );
+    let validity = Validity::issued_at(server.host.clock.now(), Duration::from_secs(3_600));
     let intent = Intent {
         not_before_ms: validity.not_before.unix_millis(),
         not_after_ms: validity.not_after.unix_millis(),
         ..Intent::default()
     };
     sleep(Duration::from_secs(6)).await;
-    let events = context.consensus.read(State::audit_size);
-    let mut outcomes = batcher.commit(None, vec![Asked(intent)], None).await;
+    let events = server.consensus.read(State::audit_size);
+    let mut outcomes = batcher.commit(None, vec![TestIntent(intent)], None).await;
     assert_overloaded(outcomes.remove(0).err().unwrap());
-    assert_eq!(context.consensus.read(State::audit_size), events);
+    assert_eq!(server.consensus.read(State::audit_size), events);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fresh_intent_that_the_leader_sheds_is_a_clock_fault_that_makes_agents_fail_over() {
-    let (context, tasks) = (TestServer::new().await.context, Tasks::new());
-    let (admission, host) = (context.guard.admission, context.host);
+    let server = TestSigner::new().await;
+    let host = server.host;
     let shed = |_, _| -> Proposal { Box::pin(async { Err(ProposeError::Overloaded) }) };
-    let batcher =
-        IntentBatcher::start_with(Box::new(shed), context.consensus, admission, &host, &tasks);
+    let batcher = IntentBatcher::start_with(
+        Box::new(shed),
+        server.consensus,
+        Arc::new(FixedBackoff),
+        &host,
+        &server.tasks,
+    );
     let validity = Validity::issued_at(host.clock.now(), Duration::from_secs(3_600));
     let intent = Intent {
         not_before_ms: validity.not_before.unix_millis(),
         not_after_ms: validity.not_after.unix_millis(),
         ..Intent::default()
     };
-    let mut outcomes = batcher.commit(None, vec![Asked(intent)], None).await;
-    let error = ApiError::from(IssueError::from(outcomes.remove(0).err().unwrap()));
-    let expected = (code::CLOCK_SKEW, tonic::Code::Unavailable);
-    assert_eq!(error.error_and_grpc_codes(), expected);
+    let mut outcomes = batcher.commit(None, vec![TestIntent(intent)], None).await;
+    let error = outcomes.remove(0).err().unwrap();
+    assert!(
+        matches!(
+            error,
+            CommitError::Refused {
+                kind: Refusal::Clock,
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_intent_of_a_newer_format_is_refused_without_its_neighbours() {
-    let bed = Bed::new(MS).await;
+    let bed = TestBatcher::new(MS).await;
     let for_pod = Intent {
         subject: Some(Subject::Pod(PodSubject::default())),
         ..Intent::default()
@@ -213,7 +224,7 @@ async fn an_intent_of_a_newer_format_is_refused_without_its_neighbours() {
     let intents = [Intent::default(), for_pod, Intent::default()];
     let outcomes = bed
         .batcher
-        .commit(None, intents.map(Asked).into(), None)
+        .commit(None, intents.map(TestIntent).into(), None)
         .await;
     let is_premature = |error: &CommitError| {
         matches!(

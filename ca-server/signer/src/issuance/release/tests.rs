@@ -12,24 +12,21 @@ use mintmark_identity::bundle::{Bundle, BundleCertificate, BundleSet};
 use mintmark_identity::clock::ManualClock;
 use mintmark_identity::entropy::SeededEntropy;
 use mintmark_identity::svid::x509::self_signed_authority;
-use mintmark_identity::svid::x509::{CaCertificate, CaSubject, Serial, VerifiedCsr};
+use mintmark_identity::svid::x509::{CaCertificate, CaSubject, Serial};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::Validity;
 
 use super::*;
-use crate::api::fixture::{START_TIME, TestServer};
-use mintmark_proto::code::{self, Code};
 use crate::issuance::IssueError;
 use crate::issuance::prepared::IssuingAuthority;
 use crate::issuance::subject::ResolvedSubject;
-use crate::request::error::ApiError;
+use crate::testing::{START_TIME, TestSigner, new_csr};
 
 const WEB: &str = "spiffe://example.org/web";
 
-/// Something that was accepted.
-struct Asked(Intent);
+struct TestIntent(Intent);
 
-impl PreparedSvid for Asked {
+impl PreparedSvid for TestIntent {
     fn intent(&self) -> &Intent {
         &self.0
     }
@@ -40,8 +37,8 @@ fn now() -> BootInstant {
     BootInstant::now(&ManualClock::default())
 }
 
-fn authority(server: &TestServer) -> String {
-    let consensus = &server.context.consensus;
+fn authority(server: &TestSigner) -> String {
+    let consensus = &server.consensus;
     consensus.read(|state| {
         state
             .active_authority(AuthorityKind::X509)
@@ -51,7 +48,7 @@ fn authority(server: &TestServer) -> String {
     })
 }
 
-fn committed(server: &TestServer, subject: intent::Subject, agent: &str) -> Committed<Asked> {
+fn committed(server: &TestSigner, subject: intent::Subject, agent: &str) -> Committed<TestIntent> {
     let intent = Intent {
         subject: Some(subject),
         spiffe_id: WEB.to_owned(),
@@ -59,10 +56,10 @@ fn committed(server: &TestServer, subject: intent::Subject, agent: &str) -> Comm
         authority_id: authority(server),
         ..Intent::default()
     };
-    Committed::accepted(Asked(intent), now())
+    Committed::accepted(TestIntent(intent), now())
 }
 
-fn minted(server: &TestServer) -> Committed<Asked> {
+fn minted(server: &TestSigner) -> Committed<TestIntent> {
     committed(server, intent::Subject::AdminMint(intent::AdminMint {}), "")
 }
 
@@ -75,25 +72,18 @@ fn in_touch() -> QuorumStatus {
     }
 }
 
-/// The stable code that a caller is told.
-fn told(error: ReleaseError) -> Code {
-    ApiError::from(IssueError::from(error))
-        .error_and_grpc_codes()
-        .0
-}
-
 fn rechecked(
-    server: &TestServer,
-    committed: &Committed<Asked>,
+    server: &TestSigner,
+    committed: &Committed<TestIntent>,
     contact: QuorumStatus,
 ) -> Result<(), ReleaseError> {
-    let consensus = &server.context.consensus;
+    let consensus = &server.consensus;
     consensus.read(|state| check_still_allowed(committed, state, contact))
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_word_from_the_quorum_for_a_second_nothing_is_signed() {
-    let fixture = TestServer::issuing(false).await;
+    let fixture = TestSigner::issuing(false).await;
     let after = |time_since_quorum| {
         let contact = QuorumStatus {
             time_since_quorum,
@@ -108,13 +98,12 @@ async fn without_word_from_the_quorum_for_a_second_nothing_is_signed() {
             matches!(refused, Err(ReleaseError::NoRecentQuorumContact(_))),
             "{refused:?}"
         );
-        assert_eq!(told(refused.unwrap_err()), code::STALE);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_acceptance_of_more_than_five_seconds_ago_is_not_signed() {
-    let fixture = TestServer::issuing(false).await;
+    let fixture = TestSigner::issuing(false).await;
     let committed = minted(&fixture);
     tokio::time::advance(Duration::from_secs(5)).await;
     rechecked(&fixture, &committed, in_touch()).unwrap();
@@ -124,12 +113,11 @@ async fn an_acceptance_of_more_than_five_seconds_ago_is_not_signed() {
         matches!(refused, Err(ReleaseError::AcceptedIntentTooOld(_))),
         "{refused:?}"
     );
-    assert_eq!(told(refused.unwrap_err()), code::TOO_LATE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_whose_clock_is_not_known_to_be_good_does_not_sign() {
-    let fixture = TestServer::issuing(false).await;
+    let fixture = TestSigner::issuing(false).await;
     let with = |clock| {
         let contact = QuorumStatus {
             clock,
@@ -152,21 +140,15 @@ async fn a_server_whose_clock_is_not_known_to_be_good_does_not_sign() {
 
 fn denied(outcome: Result<(), ReleaseError>) -> &'static str {
     match outcome {
-        Err(error @ ReleaseError::DeniedAfterCommit(why)) => {
-            assert_eq!(told(error), code::DENIED_MEANWHILE);
-            why
-        }
+        Err(ReleaseError::DeniedAfterCommit(why)) => why,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_was_denied_after_its_acceptance_is_not_signed() {
-    let fixture = TestServer::issuing(false).await;
-    let (banned, evicted) = (
-        fixture.join("banned", &[]).await,
-        fixture.join("evicted", &[]).await,
-    );
+    let fixture = TestSigner::issuing(false).await;
+    let (banned, evicted) = (fixture.join("banned").await, fixture.join("evicted").await);
     let entries = [("b", &banned), ("e", &evicted)].map(|(id, parent)| Entry {
         id: id.into(),
         ..entry(parent, WEB)
@@ -226,7 +208,7 @@ async fn what_was_denied_after_its_acceptance_is_not_signed() {
 
 #[tokio::test(start_paused = true)]
 async fn an_authority_that_was_tainted_after_the_acceptance_does_not_sign() {
-    let fixture = TestServer::issuing(false).await;
+    let fixture = TestSigner::issuing(false).await;
     let committed = minted(&fixture);
     let taint = TaintAuthority {
         authority_id: authority(&fixture),
@@ -252,14 +234,14 @@ fn entry(parent: &SpiffeId, spiffe_id: &str) -> Entry {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_signed_for_an_entry_that_moved_or_gives_another_identity_since() {
-    let fixture = TestServer::issuing(false).await;
-    let (agent, other) = (fixture.join("a", &[]).await, fixture.join("b", &[]).await);
+    let fixture = TestSigner::issuing(false).await;
+    let (agent, other) = (fixture.join("a").await, fixture.join("b").await);
     let (db, web) = ("spiffe://example.org/db", "spiffe://example.org/web");
     let create = CreateEntries {
         entries: vec![entry(&agent, db)],
     };
     fixture.apply(Body::CreateEntries(create)).await;
-    let consensus = &fixture.context.consensus;
+    let consensus = &fixture.consensus;
     let active = consensus.read(|state| {
         let active = state.active_authority(AuthorityKind::X509).unwrap();
         active.id.clone()
@@ -318,9 +300,6 @@ fn prepare_for(
     let certificate =
         self_signed_authority(&domain, &key, serial, validity, &CaSubject::default()).unwrap();
     let authority = CaCertificate::parse(&certificate).unwrap();
-    let csr = rcgen::CertificateParams::default()
-        .serialize_request(&rcgen::KeyPair::generate().unwrap())
-        .unwrap();
     let resolved = ResolvedSubject {
         spiffe_id: SpiffeId::parse(WEB).unwrap(),
         validity: Validity::issued_at(now, Duration::from_secs(3_600)),
@@ -336,7 +315,7 @@ fn prepare_for(
         key: std::sync::Arc::new(key),
         intermediates: Vec::new(),
     };
-    let csr = VerifiedCsr::verify(csr.der()).unwrap();
+    let csr = new_csr();
     let serial = Serial::draw(entropy);
     let prepared = PreparedX509::build(&resolved, &csr, issuing, &authority, serial)?;
     let mut bundle = Bundle::empty(domain);
@@ -410,6 +389,6 @@ async fn a_certificate_that_the_server_itself_would_refuse_is_not_released() {
         )
         .unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
-        assert_eq!(told(error), code::SELF_CHECK);
+        assert!(matches!(error, ReleaseError::SelfCheck(_)), "{error}");
     }
 }

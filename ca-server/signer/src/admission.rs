@@ -1,0 +1,98 @@
+//! Issues the credentials of a joining server: its peer certificate, and the data key wrapped to its vault.
+//!
+//! Both are for the keys in the server's committed record, so they exist only after `apply()` has admitted the server
+//! and recorded that in the audit log.
+
+use std::sync::Arc;
+
+use mintmark_identity::svid::x509::VerifiedCsr;
+use mintmark_identity::svid::x509::peer_certificate::PeerName;
+use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_proto::mintmark::state::v1::WrappedDataKey;
+use mintmark_state::State;
+
+use crate::vault::keyring::{Keyring, KeyringError, SealedTrustDomainKey};
+use crate::vault::wrap::VaultPublicKey;
+
+/// Issues credentials to admitted servers.
+#[derive(Debug, Clone)]
+pub struct AdmissionKeys(pub(crate) Arc<Keyring>);
+
+/// The credentials of an admitted server, and the cluster that they are valid in.
+#[derive(Debug)]
+pub struct ServerCredentials {
+    pub cluster_id: [u8; 16],
+    pub epoch: u64,
+    pub trust_domain: TrustDomain,
+    pub trust_domain_key_certificate: Vec<u8>,
+    pub peer_certificate: Vec<u8>,
+    pub wrapped_data_key: WrappedDataKey,
+}
+
+/// The inputs of an admission, read from one state.
+struct AdmissionDraft {
+    cluster_id: [u8; 16],
+    epoch: u64,
+    trust_domain: TrustDomain,
+    key: SealedTrustDomainKey,
+    data_key: WrappedDataKey,
+}
+
+impl AdmissionKeys {
+    /// Checks that the vault has the keys for an admission, so that a join token is not consumed in vain.
+    ///
+    /// # Errors
+    /// If there is no cluster yet, or this server has no data key.
+    pub fn check(&self) -> Result<(), KeyringError> {
+        self.0.consensus.read(|state| self.draft(state)).map(drop)
+    }
+
+    /// Issues the credentials of server `node_id`.
+    ///
+    /// # Errors
+    /// If that server was not admitted with `peer_key` or is being removed, or this server is sealed.
+    pub fn credentials_for(
+        &self,
+        node_id: u64,
+        peer_key: &VerifiedCsr,
+    ) -> Result<ServerCredentials, KeyringError> {
+        let (draft, recipient) = self.0.consensus.read(|state| {
+            let server = state
+                .server(node_id)
+                .filter(|server| server.peer_spki_sha256 == peer_key.spki_sha256())
+                .filter(|server| !server.leaving)
+                .ok_or(KeyringError::NotAdmitted { node_id })?;
+            Ok::<_, KeyringError>((self.draft(state)?, server.vault_public_key.clone()))
+        })?;
+        let entropy = &*self.0.host.entropy;
+        let data_key = self.0.vault.data_key(&draft.cluster_id, &draft.data_key)?;
+        let recipient = VaultPublicKey::parse(&recipient)?;
+        let wrapped_data_key = data_key.wrap(node_id, &recipient, entropy)?;
+        let name = PeerName {
+            trust_domain: draft.trust_domain,
+            epoch: draft.epoch,
+            node_id,
+        };
+        let key = self.0.trust_domain_key(&draft.key)?;
+        Ok(ServerCredentials {
+            peer_certificate: key.certify_peer(&name, peer_key.public_key_spki(), entropy)?,
+            cluster_id: draft.cluster_id,
+            epoch: draft.epoch,
+            trust_domain: name.trust_domain,
+            trust_domain_key_certificate: draft.key.certificate,
+            wrapped_data_key,
+        })
+    }
+
+    fn draft(&self, state: &State) -> Result<AdmissionDraft, KeyringError> {
+        let missing = || KeyringError::NotInitialized;
+        let own_id = self.0.node_id();
+        Ok(AdmissionDraft {
+            cluster_id: state.cluster_id().ok_or_else(missing)?,
+            epoch: state.epoch(),
+            trust_domain: state.trust_domain().ok_or_else(missing)?.clone(),
+            key: SealedTrustDomainKey::find(state, own_id)?,
+            data_key: state.wrapped_data_key(own_id).ok_or_else(missing)?.clone(),
+        })
+    }
+}
