@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::key_manager::spki_sha256;
 use mintmark_governance::permitted_scopes::{PermittedScopes, ScopedRoles};
 use mintmark_governance::role::Permission;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use mintmark_proto::mintmark::raft::v1::actor::Source;
@@ -18,8 +18,8 @@ use mintmark_runtime::network::rate_limit_address;
 use thiserror::Error;
 
 use super::{Action, CallerRole, ScopedState};
-use mintmark_proto::header::Import;
 use crate::proposer::{ApprovalHeaders, Proposer};
+use mintmark_proto::header::Import;
 use mintmark_state::State;
 
 /// The reason why an agent's SVID is rejected even though it verifies.

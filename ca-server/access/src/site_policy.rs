@@ -45,16 +45,16 @@ pub struct PolicyVerdict {
 /// Evaluates policies in a limited number of concurrent child processes.
 #[derive(Debug, Clone)]
 pub struct PolicyEvaluator {
-    program: &'static Path,
+    program: Arc<Path>,
     slots: Arc<Semaphore>,
 }
 
 impl PolicyEvaluator {
     /// Creates an evaluator that runs `program policy evaluate`.
     #[must_use]
-    pub fn new(program: &'static Path) -> Self {
+    pub fn new(program: impl Into<Arc<Path>>) -> Self {
         Self {
-            program,
+            program: program.into(),
             slots: Arc::new(Semaphore::new(EVALUATIONS_MAX)),
         }
     }
@@ -79,7 +79,7 @@ impl PolicyEvaluator {
         let _slot = self.slots.acquire().await;
         let input = serde_json::to_vec(query).map_err(|error| error.to_string())?;
         let arguments = ["policy", "evaluate"];
-        let output = run_with_input(self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
+        let output = run_with_input(&self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
         let output = output.map_err(|error| {
             format!("it cannot be evaluated within its limits of time and memory: {error}")
         })?;

@@ -4,9 +4,9 @@
 //! after it expires, or after the agent is banned or evicted. An operator is accepted until the session ends or the
 //! operator is suspended. Issuance intents are checked separately by `apply()`.
 
+use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::spki_sha256;
-use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 

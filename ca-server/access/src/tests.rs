@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_governance::role::{OperatorRole, ScopedRole};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_governance::role::{OperatorRole, ScopedRole};
 use mintmark_identity::svid::x509::{Serial, VerifiedX509Svid};
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::raft::v1::Refusal;

@@ -4,13 +4,13 @@
 //! provides. Objects outside the caller's scopes appear not to exist. The view does not govern what an agent may serve,
 //! which follows from its entries.
 
+use mintmark_governance::permitted_scopes::PermittedScopes;
+use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
-use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_governance::workload_secret::WorkloadSecret;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
