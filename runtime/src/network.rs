@@ -19,6 +19,7 @@ use crate::unix;
 mod delivery;
 mod os;
 mod public;
+pub mod unix_listener;
 
 pub use self::delivery::TcpAckTracker;
 pub use self::os::OsNetwork;
@@ -150,7 +151,7 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// dropped, if it is still ours.
     ///
     /// # Errors
-    /// The error's source is a [`unix::BindError`].
+    /// The error's source is a [`unix_listener::BindError`].
     async fn listen_unix(
         &self,
         path: &Path,

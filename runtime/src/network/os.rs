@@ -1,4 +1,4 @@
-//! The operating system's network: TCP through tokio, and Unix sockets through [`crate::unix`].
+//! The operating system's network: TCP through tokio, and Unix sockets through [`UnixListener`].
 //!
 //! Nagle's algorithm is disabled on all TCP connections. Callers apply their own timeouts.
 
@@ -9,13 +9,13 @@ use std::path::Path;
 
 use async_trait::async_trait;
 
+use super::unix_listener::UnixListener;
 use super::{
     Address, BoxStream, ConnectionPeer, Listener, Network, NotPublicError, SocketPermissions,
     TcpAckTracker, is_public_address,
 };
 use crate::platform::LISTEN_BACKLOG_MAX;
 use crate::task::Executor;
-use crate::unix;
 
 /// The real machine's [`Network`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,7 +111,7 @@ impl Network for OsNetwork {
         path: &Path,
         mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>> {
-        let listener = unix::UnixListener::bind(path, mode)
+        let listener = UnixListener::bind(path, mode)
             .await
             .map_err(|error| io::Error::new(error.kind(), error))?;
         Ok(Box::new(listener))
@@ -122,7 +122,7 @@ impl Network for OsNetwork {
         path: &Path,
         mode: SocketPermissions,
     ) -> io::Result<Box<dyn Listener>> {
-        let listener = unix::UnixListener::bind_in_existing_directory(path, mode)
+        let listener = UnixListener::bind_in_existing_directory(path, mode)
             .await
             .map_err(|error| io::Error::new(error.kind(), error))?;
         Ok(Box::new(listener))

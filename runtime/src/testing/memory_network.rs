@@ -13,8 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
+use crate::network::unix_listener::{BindError, SOCKET_PATH_LEN_MAX};
 use crate::network::{Address, BoxStream, ConnectionPeer, Listener, Network, SocketPermissions};
-use crate::unix::{self, ProcessLiveness, SOCKET_PATH_LEN_MAX};
+use crate::unix::{self, ProcessLiveness};
 
 /// [`Network`] in memory. A clone shares the listeners.
 #[derive(Clone, Debug)]
@@ -256,7 +257,7 @@ impl Network for MemoryNetwork {
     ) -> io::Result<Box<dyn Listener>> {
         let length = path.as_os_str().len();
         if length > SOCKET_PATH_LEN_MAX {
-            let error = unix::BindError::PathTooLong {
+            let error = BindError::PathTooLong {
                 path: path.to_owned(),
                 length,
             };
@@ -264,7 +265,7 @@ impl Network for MemoryNetwork {
         }
         let listener = self.register(Key::Unix(path.to_owned()), mode.socket);
         let listener = listener.map_err(|_| {
-            let error = unix::BindError::InUse {
+            let error = BindError::InUse {
                 path: path.to_owned(),
             };
             io::Error::new(error.kind(), error)

@@ -105,7 +105,7 @@ impl fmt::Display for UnixPeer {
 }
 
 /// Returns the credentials and liveness handle of the process that connected `socket`.
-pub(super) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
+pub(crate) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
     let (pid, uid, gid) = platform::peer_credentials(socket.as_fd())?;
     let pid = u32::try_from(pid).ok().filter(|pid| *pid != 0);
     let liveness: Arc<dyn ProcessLiveness> = match platform::peer_pidfd(socket.as_fd()) {

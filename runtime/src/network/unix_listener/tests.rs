@@ -9,6 +9,7 @@
 use std::process::{Command, Stdio};
 
 use super::*;
+use crate::unix::UnixPeer;
 
 fn folder() -> tempfile::TempDir {
     tempfile::tempdir().unwrap()
