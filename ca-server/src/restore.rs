@@ -26,8 +26,8 @@ use mintmark_state::State;
 use thiserror::Error;
 
 use crate::app::error::StartError;
+use crate::app::identity_files::{ClusterMembership, IdentityFiles};
 use crate::config::Config;
-use crate::identity_files::{ClusterMembership, IdentityFiles};
 
 /// An error restoring a cluster.
 #[derive(Debug, Error)]

@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::task::periodic::PeriodicSchedule;
-use mintmark_state::{FINDINGS_MAX, FORMAT_WITHDRAWALS, State};
+use mintmark_state::{FINDINGS_MAX, FORMAT_RELEASE_0_3, State};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -104,7 +104,7 @@ impl DetectionJob {
         let mut watched = None;
         while schedule.next().await {
             let is_due = self.consensus.role() == RaftRole::Leader
-                && self.consensus.read(State::format_version) >= FORMAT_WITHDRAWALS;
+                && self.consensus.read(State::format_version) >= FORMAT_RELEASE_0_3;
             if !is_due {
                 watched = None;
             } else if let Err(error) = self.look(&mut watched).await {

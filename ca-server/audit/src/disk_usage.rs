@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_consensus::store::leaves::LEAVES_FILE;
+use mintmark_consensus::store::LEAVES_FILE;
 use mintmark_proto::mintmark::cluster::v1::LogGrowth;
 use mintmark_runtime::disk::Disk;
 

@@ -19,10 +19,10 @@ use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::database::{
     ChecksummedDatabase, CommitMode, NamedTable, PageVerification, RecordReader,
 };
-use mintmark_consensus::store::erased::stored_hash;
 use mintmark_consensus::store::record::RecordDamage;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_state::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{TileHashReader, TileReadError, TileReader};
 use mintmark_tlog::proof::ProofError;
 use mintmark_tlog::tile::{TILE_HEIGHT, TILE_WIDTH, decode_hashes, encode_hashes};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mintmark_consensus::Consensus;
-use mintmark_consensus::store::erased::is_erased;
 use mintmark_proto::mintmark::state::v1::Checkpoint;
 use mintmark_state::State;
+use mintmark_state::erased::is_erased;
 use mintmark_tlog::offline::OfflineProof;
 use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle};
 use thiserror::Error;

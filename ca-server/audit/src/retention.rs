@@ -1,4 +1,4 @@
-//! Erases the contents of audit events after their retention period (`mintmark_consensus::store::erased`).
+//! Erases the contents of audit events after their retention period (`mintmark_state::erased`).
 //!
 //! Each leaf's hash is kept, so the tree still verifies. A leaf is not erased until every sink and every other server
 //! has it. The retention periods are cluster settings and are measured against the cluster's command time, so one
@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mintmark_consensus::Consensus;
-use mintmark_consensus::store::erased::erase_leaf_content;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_runtime::disk::{Disk, MODE_SECRET};
 use mintmark_runtime::task::periodic::PeriodicSchedule;
 use mintmark_state::DECISION_DENIED;
+use mintmark_state::erased::erase_leaf_content;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

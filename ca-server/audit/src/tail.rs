@@ -12,7 +12,7 @@ use async_stream::try_stream;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::Stream;
-use mintmark_consensus::store::erased::stored_hash;
+use mintmark_state::erased::stored_hash;
 use mintmark_tlog::Hash;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;

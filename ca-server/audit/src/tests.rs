@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mintmark_consensus::store::erased::{LOST_LEAF_ACTION, stored_hash};
 use mintmark_consensus::testing::{CrashableDisk as _, NoPeers};
 use mintmark_consensus::{ClusterId, RaftConfig};
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -16,6 +15,7 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RecordDenial};
 use mintmark_runtime::disk::MODE_DIRECTORY;
 use mintmark_runtime::testing::MemoryHost;
+use mintmark_state::erased::{LOST_LEAF_ACTION, stored_hash};
 use mintmark_state::testing::{START_MS, initialize, local_actor, server_actor};
 use mintmark_tlog::leaf_hash;
 use prost::Message as _;

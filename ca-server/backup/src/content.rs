@@ -5,13 +5,13 @@
 
 use std::io::{self, Read};
 
-use mintmark_consensus::store::erased::stored_hash;
 use mintmark_identity::statement::{
     StatementError, StatementSignatures, TrustDomainKeyPin, trust_domain_key_pin, verify_backup,
 };
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::backup::v1::{Frame, Head, Seal, frame::Part};
 use mintmark_signer::backup::MAGIC;
+use mintmark_state::erased::stored_hash;
 use mintmark_state::{SnapshotError, State};
 use mintmark_tlog::Frontier;
 use prost::Message as _;

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mintmark_consensus::store::erased::is_erased;
 use mintmark_proto::mintmark::audit::v1::Issuance;
 use mintmark_runtime::testing::disk::SimDisk;
+use mintmark_state::erased::is_erased;
 use mintmark_tlog::Hash;
 
 use super::*;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mintmark_consensus::store::erased::{LOST_LEAF_ACTION, lost_leaf_placeholder};
 use mintmark_identity::entropy::{Entropy, SeededEntropy, draw_u64};
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, SearchRequest};
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk};
+use mintmark_state::erased::{LOST_LEAF_ACTION, lost_leaf_placeholder};
 
 use super::*;
 use crate::tail::fake::FakeLog;

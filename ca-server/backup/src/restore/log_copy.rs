@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
 
-use mintmark_consensus::store::erased::LOST_LEAF_ACTION;
 use mintmark_events::document::ChangeDocument;
 use mintmark_events::document::HIDDEN_ID_PREFIX;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{EntryChange, FederationChange, GrantChange, Leaf};
+use mintmark_state::erased::LOST_LEAF_ACTION;
 use prost::Message as _;
 use serde::Deserialize;
 use thiserror::Error;
