@@ -104,15 +104,14 @@ impl CryptoInventory {
     }
 }
 
-fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
-    let status = &cluster.status;
-    let settings = status.settings.clone().unwrap_or_default();
-    let is_hybrid = settings.pq() == PqMode::Hybrid;
-    let signing = |with_pq: bool| match with_pq {
-        true => vec!["ECDSA-P256-SHA256", "ML-DSA-65"],
-        false => vec!["ECDSA-P256-SHA256"],
-    };
-    let key = |name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>| KeyUse {
+fn signing(is_hybrid: bool) -> Vec<&'static str> {
+    let mut algorithms = vec!["ECDSA-P256-SHA256"];
+    algorithms.extend(is_hybrid.then_some("ML-DSA-65"));
+    algorithms
+}
+
+fn key(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) -> KeyUse {
+    KeyUse {
         name: name.to_owned(),
         id,
         purpose: purpose.to_owned(),
@@ -120,15 +119,21 @@ fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse>
         kind: "private-key",
         state: "active",
         until: None,
-    };
-    let secret = |name: &str, id: String, purpose: &str, algorithms| KeyUse {
+    }
+}
+
+fn secret(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) -> KeyUse {
+    KeyUse {
         kind: "secret-key",
         ..key(name, id, purpose, algorithms)
-    };
-    let in_use = cluster
-        .authorities
-        .iter()
-        .filter_map(|one| authority(one, &signing));
+    }
+}
+
+fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
+    let status = &cluster.status;
+    let settings = status.settings.clone().unwrap_or_default();
+    let is_hybrid = settings.pq() == PqMode::Hybrid;
+    let in_use = cluster.authorities.iter().filter_map(authority);
     let mut keys: Vec<KeyUse> = in_use.collect();
     let pin = hex::encode(&status.trust_domain_key_pin);
     let data_key = format!("version {}", status.data_key_version);
@@ -206,10 +211,7 @@ fn key_id(vkey: &str) -> String {
     vkey.split('+').nth(1).unwrap_or_default().to_owned()
 }
 
-fn authority(
-    authority: &Authority,
-    signing: &impl Fn(bool) -> Vec<&'static str>,
-) -> Option<KeyUse> {
+fn authority(authority: &Authority) -> Option<KeyUse> {
     let state = match authority.state() {
         AuthorityState::Prepared | AuthorityState::Published => "pre-activation",
         AuthorityState::Active if !authority.tainted => "active",
