@@ -14,7 +14,7 @@ fix:
 
 # The main job.
 dev *args:
-    cargo run --bin mintmark -- dev {{args}}
+    cargo run -p mintmark -- dev {{args}}
 
 # The measurements of docs/performance.md.
 bench:

@@ -20,7 +20,7 @@ PARTS = {
     "Start": r"docs/(quickstart|glossary)\.md|docs/guides/first-cluster\.md",
     "Guides": r"docs/guides/.*",
     "Runbooks": r"docs/runbooks/.*",
-    "Reference": r"docs/(?!decisions|extending|testing)[^/]*|SECURITY\.md|CHANGELOG\.md",
+    "Reference": r"docs/(?!decisions|extending|testing)[^/]*|docs/(configuration|threat-model)/.*|SECURITY\.md|CHANGELOG\.md",
     "Development": r"ARCHITECTURE\.md|CONTRIBUTING\.md|docs/(extending|testing)\.md",
     "Decisions": r"docs/decisions/.*",
 }
