@@ -31,6 +31,12 @@ pub const VALIDITY_YEARS: (i32, i32) = (2_020, 2_040);
 /// An authority that signs whatever a test wants.
 pub struct FakeAuthority(CertifiedIssuer<'static, KeyPair>);
 
+impl Default for FakeAuthority {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl FakeAuthority {
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
