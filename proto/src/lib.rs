@@ -15,6 +15,8 @@ pub mod descriptors;
 pub mod header;
 mod redacted;
 #[cfg(feature = "services")]
+mod server;
+#[cfg(feature = "services")]
 pub mod statement;
 #[cfg(feature = "services")]
 mod unary;
@@ -28,6 +30,7 @@ macro_rules! packages {
             missing_docs,
             unreachable_pub,
             unused_qualifications,
+            unused_variables,
             clippy::all,
             clippy::too_many_lines,
             clippy::large_futures,

@@ -2,57 +2,35 @@
 //!
 //! tonic is generic over the request and response types, so a server with 150 methods would otherwise compile it 150
 //! times. Responses are identical to those of tonic's own codec, including for undecodable messages. The few streaming
-//! methods remain as tonic generates them.
+//! methods use tonic's codec, in `server.rs`.
 
-use std::convert::Infallible;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use prost::Message;
 use prost::bytes::{Buf as _, Bytes};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::codegen::{Body, BoxFuture, StdError, http};
 use tonic::server::{Grpc, UnaryService};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
-/// The future that a method returns.
-type MethodFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+use crate::server::{HttpRequest, Method, MethodFuture, ResponseFuture, Server};
+
 /// Decodes a request and calls its method.
 type Handler = Box<dyn Fn(Request<Bytes>) -> MethodFuture<'static, BoxedMessage> + Send>;
 type BoxedMessage = Box<dyn EncodableMessage>;
 
-/// Serves an HTTP request with a method of a generated server, applying that server's limits.
-macro_rules! serve {
-    ($server:ident, $request:ident, $method:expr) => {{
-        let grpc = tonic::server::Grpc::new(crate::unary::UntypedCodec)
-            .apply_compression_config(
-                $server.accept_compression_encodings,
-                $server.send_compression_encodings,
-            )
-            .apply_max_message_size_config(
-                $server.max_decoding_message_size,
-                $server.max_encoding_message_size,
-            );
-        let handler = crate::unary::handler_for(&$server.inner, |service, request| {
-            Box::pin($method(service, request))
-        });
-        crate::unary::respond(grpc, handler, $request)
-    }};
-}
-pub(crate) use serve;
-
-/// Wraps a method as a `Handler`. This is the only part that is compiled once per method.
-pub(crate) fn handler_for<S, In, Out>(
-    service: &Arc<S>,
-    method: for<'a> fn(&'a S, Request<In>) -> MethodFuture<'a, Out>,
-) -> Handler
+/// Serves a unary method. This is the only part that is compiled once per method.
+pub(crate) fn serve<S, In, Out>(
+    server: &Server<S>,
+    request: HttpRequest,
+    method: Method<S, In, Out>,
+) -> ResponseFuture
 where
     S: Send + Sync + 'static,
     In: Message + Default + 'static,
     Out: Message + 'static,
 {
-    let service = Arc::clone(service);
-    Box::new(move |request| {
+    let service = Arc::clone(&server.service);
+    let handler: Handler = Box::new(move |request| {
         let service = Arc::clone(&service);
         Box::pin(async move {
             let (metadata, extensions, bytes) = request.into_parts();
@@ -61,18 +39,11 @@ where
             let response = method(&service, request).await?;
             Ok(response.map(|message| Box::new(message) as BoxedMessage))
         })
-    })
+    });
+    respond(server.grpc(UntypedCodec), handler, request)
 }
 
-pub(crate) fn respond<B>(
-    mut grpc: Grpc<UntypedCodec>,
-    handler: Handler,
-    request: http::Request<B>,
-) -> BoxFuture<http::Response<tonic::body::Body>, Infallible>
-where
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send,
-{
+fn respond(mut grpc: Grpc<UntypedCodec>, handler: Handler, request: HttpRequest) -> ResponseFuture {
     Box::pin(async move { Ok(grpc.unary(HandlerService(handler), request).await) })
 }
 
@@ -93,7 +64,7 @@ impl UnaryService<Bytes> for HandlerService {
 }
 
 /// An object-safe subset of [`Message`], for encoding responses.
-pub(crate) trait EncodableMessage: Send {
+trait EncodableMessage: Send {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
 }
 
@@ -105,7 +76,7 @@ impl<T: Message> EncodableMessage for T {
 
 /// A codec that passes requests through as bytes, and lets responses encode themselves.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UntypedCodec;
+struct UntypedCodec;
 
 impl Codec for UntypedCodec {
     type Encode = BoxedMessage;
@@ -146,7 +117,7 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use tonic::Code;
-    use tonic::codegen::Service as _;
+    use tonic::codegen::{Service as _, http};
 
     use super::*;
     use crate::spire::logger::logger_server::{Logger, LoggerServer};

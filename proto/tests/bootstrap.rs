@@ -1,8 +1,4 @@
-//! The committed `src/gen` is what `proto/` gives today.
-//!
-//! Responsible for: failing when either changes without the other.
-//! Always holds: nothing in the source tree is written.
-//! Not here: writing `src/gen` (`cargo run -p mintmark-proto --example regenerate`).
+//! Checks that the committed `src/gen` matches the definitions in `proto/`, without writing to the source tree.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,6 +9,8 @@
 
 #[path = "../examples/regenerate/generate.rs"]
 mod generate;
+#[path = "../examples/regenerate/services.rs"]
+mod services;
 
 use std::path::Path;
 

@@ -5,8 +5,10 @@
 
 use std::path::{Path, PathBuf};
 
+use prost_build::Config;
 use prost_types::FileDescriptorSet;
-use tonic_prost_build::Config;
+
+use crate::services::Services;
 
 /// SPIRE's services. Their traits get default methods, so that unsupported calls return `Unimplemented`.
 const SPIRE: &[&str] = &[
@@ -98,9 +100,6 @@ const SAME_AS_WORKLOAD: &[(&str, &str)] = &[
     ("SubscribeToJWTBundlesResponse", "JwtBundlesResponse"),
 ];
 
-/// Lets crates that need only the messages skip compiling gRPC.
-const WITH_SERVICES: &str = "#[cfg(feature = \"services\")]";
-
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Writes all generated files under `out`.
@@ -109,13 +108,6 @@ pub fn generate(crate_dir: &Path, out: &Path) -> Result<(), Error> {
     rust(&protos, SPIRE, true, out)?;
     let others = [WORKLOAD, BROKER, ENVOY, KUBELET, MINTMARK].concat();
     rust(&protos, &others, false, out)?;
-    for name in files_under(out)? {
-        if name.extension().is_some_and(|extension| extension == "rs") {
-            let path = out.join(name);
-            let code = share_unary_calls(&use_native_async_traits(&read(&path)?)?)?;
-            write(&path, code.as_bytes())?;
-        }
-    }
 
     let descriptors = out.join("descriptors");
     make_dir(&descriptors)?;
@@ -147,69 +139,11 @@ fn rust(protos: &Path, files: &[&str], default_stubs: bool, out: &Path) -> Resul
             format!("crate::spiffe::workload::{workload}"),
         );
     }
-    tonic_prost_build::configure()
-        // Clients use channels from `runtime`, never tonic's connector.
-        .build_transport(false)
-        .generate_default_stubs(default_stubs)
-        .client_mod_attribute(".", WITH_SERVICES)
-        .server_mod_attribute(".", WITH_SERVICES)
+    config
+        .service_generator(Box::new(Services::new(default_stubs)))
         .out_dir(out)
-        .compile_fds_with_config(compile(protos, files, true)?, config)?;
+        .compile_fds(compile(protos, files, true)?)?;
     Ok(())
-}
-
-/// Declares the traits of servers without `async_trait`, so that servers implement them with a plain `async fn`. With the
-/// lifetime bounds of that macro, the compiler proves for each method anew that the whole server is `Send` and `Sync`.
-fn use_native_async_traits(code: &str) -> Result<String, Error> {
-    const TRAIT_END: &str = "\n    }\n";
-    const STUB: &str = "Err(tonic::Status::unimplemented(\"Not yet implemented\"))";
-    let mut parts = code.split("    #[async_trait]\n");
-    let mut native = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (definition, rest) = part.split_once(TRAIT_END).ok_or("a trait has no end")?;
-        let definition = definition
-            .replace("async fn ", "fn ")
-            .replace(
-                "-> std::result::Result<",
-                "-> impl Future<Output = std::result::Result<",
-            )
-            .replace("Status>;", "Status>> + Send;")
-            .replace("Status> {", "Status>> + Send {")
-            .replace("\n        >;", "\n        >> + Send;")
-            .replace("\n        > {", "\n        >> + Send {")
-            .replace(STUB, &format!("async {{ {STUB} }}"));
-        native.extend([&definition, TRAIT_END, rest]);
-    }
-    Ok(native)
-}
-
-/// Replaces tonic's code for each unary server method with a call into `src/unary.rs`, which explains why.
-fn share_unary_calls(code: &str) -> Result<String, Error> {
-    const ARM_START: &str = "\n                \"/";
-    const ARM_END: &str = "\n                }";
-    let mut parts = code.split(ARM_START);
-    let mut shared = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        shared.push_str(ARM_START);
-        let arm = part.split_once(ARM_END);
-        let Some((arm, rest)) = arm.filter(|(arm, _)| arm.contains("grpc.unary(method, req)"))
-        else {
-            shared.push_str(part);
-            continue;
-        };
-        let between = |start: &str, end: char| {
-            let (found, _) = arm.split_once(start)?.1.split_once(end)?;
-            Some(found)
-        };
-        let (Some(path), Some(method)) = (between("", '"'), between("<T as ", '(')) else {
-            return Err(format!("tonic writes unary methods in a new way:\n{arm}").into());
-        };
-        shared.push_str(&format!(
-            "{path}\" => {{\n                    crate::unary::serve!(self, req, <T as {method})\n                }}"
-        ));
-        shared.push_str(rest);
-    }
-    Ok(shared)
 }
 
 fn compile(protos: &Path, files: &[&str], with_comments: bool) -> Result<FileDescriptorSet, Error> {
@@ -253,12 +187,4 @@ fn make_dir(path: &Path) -> Result<(), Error> {
 )]
 fn write(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     Ok(std::fs::write(path, bytes)?)
-}
-
-#[allow(
-    clippy::disallowed_methods,
-    reason = "a developer's tool that runs outside of any host"
-)]
-fn read(path: &Path) -> Result<String, Error> {
-    Ok(std::fs::read_to_string(path)?)
 }

@@ -2,6 +2,7 @@
 //! `tests/bootstrap.rs` checks that the committed files match.
 
 mod generate;
+mod services;
 
 use std::path::Path;
 

@@ -201,161 +201,66 @@ pub mod identity_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod identity_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with IdentityServer.
-    pub trait Identity: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "csi.v1.Identity";
+    pub trait Identity: Send + std::marker::Sync + 'static {
         fn get_plugin_info(
             &self,
             request: tonic::Request<super::GetPluginInfoRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetPluginInfoResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetPluginInfoResponse>, tonic::Status>,
+        > + Send;
         fn get_plugin_capabilities(
             &self,
             request: tonic::Request<super::GetPluginCapabilitiesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetPluginCapabilitiesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetPluginCapabilitiesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn probe(
             &self,
             request: tonic::Request<super::ProbeRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ProbeResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ProbeResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct IdentityServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> IdentityServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for IdentityServer<T>
-    where
-        T: Identity,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(IdentityServer, Identity);
+    impl<T: Identity> IdentityServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/csi.v1.Identity/GetPluginInfo" => {
-                    crate::unary::serve!(self, req, <T as Identity>::get_plugin_info)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_plugin_info(service, request)),
+                    )
                 }
                 "/csi.v1.Identity/GetPluginCapabilities" => {
-                    crate::unary::serve!(self, req, <T as Identity>::get_plugin_capabilities)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_plugin_capabilities(service, request),
+                        ),
+                    )
                 }
                 "/csi.v1.Identity/Probe" => {
-                    crate::unary::serve!(self, req, <T as Identity>::probe)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::probe(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for IdentityServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "csi.v1.Identity";
-    impl<T> tonic::server::NamedService for IdentityServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Generated client implementations.
@@ -534,173 +439,88 @@ pub mod node_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod node_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with NodeServer.
-    pub trait Node: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "csi.v1.Node";
+    pub trait Node: Send + std::marker::Sync + 'static {
         fn node_publish_volume(
             &self,
             request: tonic::Request<super::NodePublishVolumeRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NodePublishVolumeResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::NodePublishVolumeResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn node_unpublish_volume(
             &self,
             request: tonic::Request<super::NodeUnpublishVolumeRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NodeUnpublishVolumeResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::NodeUnpublishVolumeResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn node_get_capabilities(
             &self,
             request: tonic::Request<super::NodeGetCapabilitiesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NodeGetCapabilitiesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::NodeGetCapabilitiesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn node_get_info(
             &self,
             request: tonic::Request<super::NodeGetInfoRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NodeGetInfoResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::NodeGetInfoResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct NodeServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> NodeServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for NodeServer<T>
-    where
-        T: Node,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(NodeServer, Node);
+    impl<T: Node> NodeServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/csi.v1.Node/NodePublishVolume" => {
-                    crate::unary::serve!(self, req, <T as Node>::node_publish_volume)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::node_publish_volume(service, request),
+                        ),
+                    )
                 }
                 "/csi.v1.Node/NodeUnpublishVolume" => {
-                    crate::unary::serve!(self, req, <T as Node>::node_unpublish_volume)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::node_unpublish_volume(service, request),
+                        ),
+                    )
                 }
                 "/csi.v1.Node/NodeGetCapabilities" => {
-                    crate::unary::serve!(self, req, <T as Node>::node_get_capabilities)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::node_get_capabilities(service, request),
+                        ),
+                    )
                 }
                 "/csi.v1.Node/NodeGetInfo" => {
-                    crate::unary::serve!(self, req, <T as Node>::node_get_info)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::node_get_info(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for NodeServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "csi.v1.Node";
-    impl<T> tonic::server::NamedService for NodeServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

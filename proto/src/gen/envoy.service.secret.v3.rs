@@ -185,27 +185,18 @@ pub mod secret_discovery_service_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod secret_discovery_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with SecretDiscoveryServiceServer.
-    pub trait SecretDiscoveryService: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the DeltaSecrets method.
+    pub const SERVICE_NAME: &str = "envoy.service.secret.v3.SecretDiscoveryService";
+    pub trait SecretDiscoveryService: Send + std::marker::Sync + 'static {
         type DeltaSecretsStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<
+                Item = Result<
                     super::super::super::discovery::v3::DeltaDiscoveryResponse,
                     tonic::Status,
                 >,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         fn delta_secrets(
             &self,
@@ -214,263 +205,65 @@ pub mod secret_discovery_service_server {
                     super::super::super::discovery::v3::DeltaDiscoveryRequest,
                 >,
             >,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::DeltaSecretsStream>,
-            tonic::Status,
-        >> + Send;
-        /// Server streaming response type for the StreamSecrets method.
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::DeltaSecretsStream>, tonic::Status>,
+        > + Send;
         type StreamSecretsStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<
+                Item = Result<
                     super::super::super::discovery::v3::DiscoveryResponse,
                     tonic::Status,
                 >,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         fn stream_secrets(
             &self,
             request: tonic::Request<
                 tonic::Streaming<super::super::super::discovery::v3::DiscoveryRequest>,
             >,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::StreamSecretsStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::StreamSecretsStream>, tonic::Status>,
+        > + Send;
         fn fetch_secrets(
             &self,
             request: tonic::Request<super::super::super::discovery::v3::DiscoveryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::discovery::v3::DiscoveryResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::discovery::v3::DiscoveryResponse>,
+                tonic::Status,
+            >,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct SecretDiscoveryServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> SecretDiscoveryServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>>
-    for SecretDiscoveryServiceServer<T>
-    where
-        T: SecretDiscoveryService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(SecretDiscoveryServiceServer, SecretDiscoveryService);
+    impl<T: SecretDiscoveryService> SecretDiscoveryServiceServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/envoy.service.secret.v3.SecretDiscoveryService/DeltaSecrets" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeltaSecretsSvc<T: SecretDiscoveryService>(pub Arc<T>);
-                    impl<
-                        T: SecretDiscoveryService,
-                    > tonic::server::StreamingService<
-                        super::super::super::discovery::v3::DeltaDiscoveryRequest,
-                    > for DeltaSecretsSvc<T> {
-                        type Response = super::super::super::discovery::v3::DeltaDiscoveryResponse;
-                        type ResponseStream = T::DeltaSecretsStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<
-                                    super::super::super::discovery::v3::DeltaDiscoveryRequest,
-                                >,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as SecretDiscoveryService>::delta_secrets(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeltaSecretsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::delta_secrets(service, request)),
+                    )
                 }
                 "/envoy.service.secret.v3.SecretDiscoveryService/StreamSecrets" => {
-                    #[allow(non_camel_case_types)]
-                    struct StreamSecretsSvc<T: SecretDiscoveryService>(pub Arc<T>);
-                    impl<
-                        T: SecretDiscoveryService,
-                    > tonic::server::StreamingService<
-                        super::super::super::discovery::v3::DiscoveryRequest,
-                    > for StreamSecretsSvc<T> {
-                        type Response = super::super::super::discovery::v3::DiscoveryResponse;
-                        type ResponseStream = T::StreamSecretsStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<
-                                    super::super::super::discovery::v3::DiscoveryRequest,
-                                >,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as SecretDiscoveryService>::stream_secrets(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StreamSecretsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::stream_secrets(service, request)),
+                    )
                 }
                 "/envoy.service.secret.v3.SecretDiscoveryService/FetchSecrets" => {
-                    crate::unary::serve!(self, req, <T as SecretDiscoveryService>::fetch_secrets)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::fetch_secrets(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for SecretDiscoveryServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "envoy.service.secret.v3.SecretDiscoveryService";
-    impl<T> tonic::server::NamedService for SecretDiscoveryServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

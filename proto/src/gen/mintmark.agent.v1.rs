@@ -608,251 +608,127 @@ pub mod agent_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod agent_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with AgentServer.
-    pub trait Agent: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.agent.v1.Agent";
+    pub trait Agent: Send + std::marker::Sync + 'static {
         /// What a joining agent pins: who speaks for this trust domain now.
         fn get_statement(
             &self,
             request: tonic::Request<super::GetStatementRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetStatementResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetStatementResponse>, tonic::Status>,
+        > + Send;
         /// A nonce for Resume, bound to the TLS session it was asked in.
         fn get_resume_nonce(
             &self,
             request: tonic::Request<super::GetResumeNonceRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetResumeNonceResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetResumeNonceResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// An agent whose SVID expired proves its last accepted key.
         fn resume(
             &self,
             request: tonic::Request<super::ResumeRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ResumeResponse>, tonic::Status>> + Send;
-        /// Server streaming response type for the Sync method.
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ResumeResponse>, tonic::Status>,
+        > + Send;
         type SyncStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ServerMessage, tonic::Status>,
+                Item = Result<super::ServerMessage, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// One stream: everything the agent may serve, as it commits.
         fn sync(
             &self,
             request: tonic::Request<tonic::Streaming<super::AgentMessage>>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::SyncStream>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::SyncStream>, tonic::Status>,
+        > + Send;
         fn issue_x509(
             &self,
             request: tonic::Request<super::IssueX509Request>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::IssueX509Response>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::IssueX509Response>, tonic::Status>,
+        > + Send;
         fn issue_jwt(
             &self,
             request: tonic::Request<super::IssueJwtRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::IssueJwtResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::IssueJwtResponse>, tonic::Status>,
+        > + Send;
         /// That the log has an SVID which the calling agent got.
         fn prove_issuance(
             &self,
             request: tonic::Request<super::ProveIssuanceRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ProveIssuanceResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ProveIssuanceResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct AgentServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> AgentServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for AgentServer<T>
-    where
-        T: Agent,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(AgentServer, Agent);
+    impl<T: Agent> AgentServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.agent.v1.Agent/GetStatement" => {
-                    crate::unary::serve!(self, req, <T as Agent>::get_statement)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_statement(service, request)),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/GetResumeNonce" => {
-                    crate::unary::serve!(self, req, <T as Agent>::get_resume_nonce)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_resume_nonce(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/Resume" => {
-                    crate::unary::serve!(self, req, <T as Agent>::resume)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::resume(service, request)),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/Sync" => {
-                    #[allow(non_camel_case_types)]
-                    struct SyncSvc<T: Agent>(pub Arc<T>);
-                    impl<T: Agent> tonic::server::StreamingService<super::AgentMessage>
-                    for SyncSvc<T> {
-                        type Response = super::ServerMessage;
-                        type ResponseStream = T::SyncStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::AgentMessage>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Agent>::sync(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SyncSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::sync(service, request)),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/IssueX509" => {
-                    crate::unary::serve!(self, req, <T as Agent>::issue_x509)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::issue_x509(service, request)),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/IssueJwt" => {
-                    crate::unary::serve!(self, req, <T as Agent>::issue_jwt)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::issue_jwt(service, request)),
+                    )
                 }
                 "/mintmark.agent.v1.Agent/ProveIssuance" => {
-                    crate::unary::serve!(self, req, <T as Agent>::prove_issuance)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::prove_issuance(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for AgentServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.agent.v1.Agent";
-    impl<T> tonic::server::NamedService for AgentServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -900,250 +900,201 @@ pub mod approvals_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod approvals_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ApprovalsServer.
-    pub trait Approvals: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.approval.v1.Approvals";
+    pub trait Approvals: Send + std::marker::Sync + 'static {
         /// What critical actions need.
         fn get_rule(
             &self,
             request: tonic::Request<super::GetRuleRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GetRuleResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetRuleResponse>, tonic::Status>,
+        > + Send;
         fn change_rule(
             &self,
             request: tonic::Request<super::ChangeRuleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ChangeRuleResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ChangeRuleResponse>, tonic::Status>,
+        > + Send;
         /// Requests that the caller may see: all of them, or its own.
         fn list_requests(
             &self,
             request: tonic::Request<super::ListRequestsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListRequestsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListRequestsResponse>, tonic::Status>,
+        > + Send;
         fn get_request(
             &self,
             request: tonic::Request<super::GetRequestRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetRequestResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetRequestResponse>, tonic::Status>,
+        > + Send;
         /// Adds the approval of a person. The last one that is needed carries the action out.
         fn approve(
             &self,
             request: tonic::Request<super::ApproveRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ApproveResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ApproveResponse>, tonic::Status>,
+        > + Send;
         /// Denies a request, or withdraws the caller's own.
         fn deny(
             &self,
             request: tonic::Request<super::DenyRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::DenyResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::DenyResponse>, tonic::Status>,
+        > + Send;
         /// Asks for a role for the caller that ends by itself.
         fn elevate(
             &self,
             request: tonic::Request<super::ElevateRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ElevateResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ElevateResponse>, tonic::Status>,
+        > + Send;
         /// The caller approves with this authenticator too from now on.
         fn add_authenticator(
             &self,
             request: tonic::Request<super::AddAuthenticatorRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::AddAuthenticatorResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::AddAuthenticatorResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Authenticators that the caller may see: all of them, or its own.
         fn list_authenticators(
             &self,
             request: tonic::Request<super::ListAuthenticatorsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListAuthenticatorsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListAuthenticatorsResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Its approvals count no more, and nobody can add it again.
         fn withdraw_authenticator(
             &self,
             request: tonic::Request<super::WithdrawAuthenticatorRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::WithdrawAuthenticatorResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::WithdrawAuthenticatorResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Rules of the site that add conditions.
         fn get_policy(
             &self,
             request: tonic::Request<super::GetPolicyRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetPolicyResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetPolicyResponse>, tonic::Status>,
+        > + Send;
         fn change_policy(
             &self,
             request: tonic::Request<super::ChangePolicyRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ChangePolicyResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ChangePolicyResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct ApprovalsServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ApprovalsServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ApprovalsServer<T>
-    where
-        T: Approvals,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(ApprovalsServer, Approvals);
+    impl<T: Approvals> ApprovalsServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.approval.v1.Approvals/GetRule" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::get_rule)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_rule(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/ChangeRule" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::change_rule)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::change_rule(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/ListRequests" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::list_requests)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_requests(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/GetRequest" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::get_request)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_request(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/Approve" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::approve)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::approve(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/Deny" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::deny)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::deny(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/Elevate" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::elevate)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::elevate(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/AddAuthenticator" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::add_authenticator)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::add_authenticator(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/ListAuthenticators" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::list_authenticators)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_authenticators(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/WithdrawAuthenticator" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::withdraw_authenticator)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::withdraw_authenticator(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/GetPolicy" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::get_policy)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_policy(service, request)),
+                    )
                 }
                 "/mintmark.approval.v1.Approvals/ChangePolicy" => {
-                    crate::unary::serve!(self, req, <T as Approvals>::change_policy)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::change_policy(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ApprovalsServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.approval.v1.Approvals";
-    impl<T> tonic::server::NamedService for ApprovalsServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -574,282 +574,117 @@ pub mod audit_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod audit_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with AuditServer.
-    pub trait Audit: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.audit.v1.Audit";
+    pub trait Audit: Send + std::marker::Sync + 'static {
         fn get_log_info(
             &self,
             request: tonic::Request<super::GetLogInfoRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::LogInfo>, tonic::Status>> + Send;
-        /// Server streaming response type for the Tail method.
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::LogInfo>, tonic::Status>,
+        > + Send;
         type TailStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::TailResponse, tonic::Status>,
+                Item = Result<super::TailResponse, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// Leaves from `start` on; with `follow` the stream stays open.
         fn tail(
             &self,
             request: tonic::Request<super::TailRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::TailStream>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::TailStream>, tonic::Status>,
+        > + Send;
         fn get_checkpoint(
             &self,
             request: tonic::Request<super::GetCheckpointRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetCheckpointResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetCheckpointResponse>, tonic::Status>,
+        > + Send;
         fn get_inclusion_proof(
             &self,
             request: tonic::Request<super::GetInclusionProofRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetInclusionProofResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetInclusionProofResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// A tile or a bundle of leaves below the last checkpoint, by its path of C2SP tlog-tiles.
         fn get_tile(
             &self,
             request: tonic::Request<super::GetTileRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::GetTileResponse>, tonic::Status>> + Send;
-        /// Server streaming response type for the Search method.
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetTileResponse>, tonic::Status>,
+        > + Send;
         type SearchStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::SearchResponse, tonic::Status>,
+                Item = Result<super::SearchResponse, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// Leaves that fit every part that is given.
         fn search(
             &self,
             request: tonic::Request<super::SearchRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<Self::SearchStream>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::SearchStream>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct AuditServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> AuditServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for AuditServer<T>
-    where
-        T: Audit,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(AuditServer, Audit);
+    impl<T: Audit> AuditServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.audit.v1.Audit/GetLogInfo" => {
-                    crate::unary::serve!(self, req, <T as Audit>::get_log_info)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_log_info(service, request)),
+                    )
                 }
                 "/mintmark.audit.v1.Audit/Tail" => {
-                    #[allow(non_camel_case_types)]
-                    struct TailSvc<T: Audit>(pub Arc<T>);
-                    impl<
-                        T: Audit,
-                    > tonic::server::ServerStreamingService<super::TailRequest>
-                    for TailSvc<T> {
-                        type Response = super::TailResponse;
-                        type ResponseStream = T::TailStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TailRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::tail(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TailSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::tail(service, request)),
+                    )
                 }
                 "/mintmark.audit.v1.Audit/GetCheckpoint" => {
-                    crate::unary::serve!(self, req, <T as Audit>::get_checkpoint)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_checkpoint(service, request)),
+                    )
                 }
                 "/mintmark.audit.v1.Audit/GetInclusionProof" => {
-                    crate::unary::serve!(self, req, <T as Audit>::get_inclusion_proof)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_inclusion_proof(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.audit.v1.Audit/GetTile" => {
-                    crate::unary::serve!(self, req, <T as Audit>::get_tile)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_tile(service, request)),
+                    )
                 }
                 "/mintmark.audit.v1.Audit/Search" => {
-                    #[allow(non_camel_case_types)]
-                    struct SearchSvc<T: Audit>(pub Arc<T>);
-                    impl<
-                        T: Audit,
-                    > tonic::server::ServerStreamingService<super::SearchRequest>
-                    for SearchSvc<T> {
-                        type Response = super::SearchResponse;
-                        type ResponseStream = T::SearchStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SearchRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Audit>::search(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SearchSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::search(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for AuditServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.audit.v1.Audit";
-    impl<T> tonic::server::NamedService for AuditServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1635,427 +1635,406 @@ pub mod cluster_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod cluster_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
-    pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.cluster.v1.Cluster";
+    pub trait Cluster: Send + std::marker::Sync + 'static {
         fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::JoinResponse>, tonic::Status>,
+        > + Send;
         fn create_server_token(
             &self,
             request: tonic::Request<super::CreateServerTokenRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CreateServerTokenResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::CreateServerTokenResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Join tokens of agents and servers that have not expired, ordered by hash. Never returns a token itself.
         fn list_join_tokens(
             &self,
             request: tonic::Request<super::ListJoinTokensRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListJoinTokensResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListJoinTokensResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Invalidates an unused join token. Needs format 7.
         fn revoke_join_token(
             &self,
             request: tonic::Request<super::RevokeJoinTokenRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeJoinTokenResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeJoinTokenResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Takes a server out for good, whether it runs or is lost.
         fn remove_server(
             &self,
             request: tonic::Request<super::RemoveServerRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RemoveServerResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::RemoveServerResponse>, tonic::Status>,
+        > + Send;
         fn get_status(
             &self,
             request: tonic::Request<super::GetStatusRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Status>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::Status>, tonic::Status>,
+        > + Send;
         fn list_authorities(
             &self,
             request: tonic::Request<super::ListAuthoritiesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListAuthoritiesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListAuthoritiesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Prepares a new authority now; activation stays gated.
         fn prepare_authority(
             &self,
             request: tonic::Request<super::PrepareAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PrepareAuthorityResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PrepareAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Withdraws an authority whose key may be known to others: it signs nothing
         /// more, and whoever holds an SVID of it gets another.
         fn taint_authority(
             &self,
             request: tonic::Request<super::TaintAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TaintAuthorityResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::TaintAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Takes a tainted authority, which another has replaced, out of the bundle:
         /// what it signed verifies nowhere any more.
         fn revoke_authority(
             &self,
             request: tonic::Request<super::RevokeAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeAuthorityResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Replaces the authorities of some kinds with everything that they signed, as one job of the cluster. The same
         /// again while it runs changes nothing, but continues it if it is paused.
         fn replace_authorities(
             &self,
             request: tonic::Request<super::ReplaceAuthoritiesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ReplaceAuthoritiesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ReplaceAuthoritiesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn control_replacement(
             &self,
             request: tonic::Request<super::ControlReplacementRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ControlReplacementResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ControlReplacementResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn explain_entries(
             &self,
             request: tonic::Request<super::ExplainEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ExplainEntriesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ExplainEntriesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Who can obtain an identity or a secret, and by which path.
         fn explain_access(
             &self,
             request: tonic::Request<super::ExplainAccessRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ExplainAccessResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ExplainAccessResponse>, tonic::Status>,
+        > + Send;
         /// Which machines agents run on, and when a server last saw them.
         fn locate_agents(
             &self,
             request: tonic::Request<super::LocateAgentsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::LocateAgentsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::LocateAgentsResponse>, tonic::Status>,
+        > + Send;
         /// Entries in which all the given words stand, in the order of their SPIFFE IDs.
         fn find_entries(
             &self,
             request: tonic::Request<super::FindEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::FindEntriesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::FindEntriesResponse>, tonic::Status>,
+        > + Send;
         /// Which entries and join tokens end next, and the SVIDs of agents that have not renewed them in time.
         fn list_expiring(
             &self,
             request: tonic::Request<super::ListExpiringRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListExpiringResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListExpiringResponse>, tonic::Status>,
+        > + Send;
         /// Begins the newest format that every server understands, instead of a day after
         /// the last one was upgraded. Older builds cannot join or start from then on.
         fn finish_upgrade(
             &self,
             request: tonic::Request<super::FinishUpgradeRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::FinishUpgradeResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::FinishUpgradeResponse>, tonic::Status>,
+        > + Send;
         /// Changes the settings that are given, for the whole cluster, and no others.
         fn change_settings(
             &self,
             request: tonic::Request<super::ChangeSettingsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ChangeSettingsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ChangeSettingsResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Changes who cosigns the audit log, and what follows when too few do.
         fn change_witnesses(
             &self,
             request: tonic::Request<super::ChangeWitnessesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ChangeWitnessesResponse>,
-            tonic::Status,
-        >> + Send;
-        /// Server streaming response type for the CreateBackup method.
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ChangeWitnessesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         type CreateBackupStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::BackupChunk, tonic::Status>,
+                Item = Result<super::BackupChunk, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// The whole cluster with its keys, encrypted for the recipients.
         fn create_backup(
             &self,
             request: tonic::Request<super::CreateBackupRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::CreateBackupStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::CreateBackupStream>, tonic::Status>,
+        > + Send;
         /// Goes on from the present state, although agents remember a later one.
         fn confirm_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ConfirmRestoreResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ConfirmRestoreResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// What ConfirmRestore would answer on a server's admin socket. Changes nothing.
         fn preview_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ConfirmRestoreResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ConfirmRestoreResponse>,
+                tonic::Status,
+            >,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct ClusterServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ClusterServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ClusterServer<T>
-    where
-        T: Cluster,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(ClusterServer, Cluster);
+    impl<T: Cluster> ClusterServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.cluster.v1.Cluster/Join" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::join)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::join(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/CreateServerToken" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::create_server_token)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::create_server_token(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ListJoinTokens" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::list_join_tokens)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_join_tokens(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/RevokeJoinToken" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::revoke_join_token)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_join_token(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/RemoveServer" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::remove_server)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::remove_server(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/GetStatus" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::get_status)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_status(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ListAuthorities" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::list_authorities)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_authorities(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/PrepareAuthority" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::prepare_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::prepare_authority(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/TaintAuthority" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::taint_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::taint_authority(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/RevokeAuthority" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::revoke_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_authority(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ReplaceAuthorities" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::replace_authorities)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::replace_authorities(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ControlReplacement" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::control_replacement)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::control_replacement(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ExplainEntries" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::explain_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::explain_entries(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ExplainAccess" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::explain_access)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::explain_access(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/LocateAgents" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::locate_agents)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::locate_agents(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/FindEntries" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::find_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::find_entries(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ListExpiring" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::list_expiring)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_expiring(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/FinishUpgrade" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::finish_upgrade)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::finish_upgrade(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ChangeSettings" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::change_settings)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::change_settings(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ChangeWitnesses" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::change_witnesses)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::change_witnesses(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/CreateBackup" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateBackupSvc<T: Cluster>(pub Arc<T>);
-                    impl<
-                        T: Cluster,
-                    > tonic::server::ServerStreamingService<super::CreateBackupRequest>
-                    for CreateBackupSvc<T> {
-                        type Response = super::BackupChunk;
-                        type ResponseStream = T::CreateBackupStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateBackupRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Cluster>::create_backup(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateBackupSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::create_backup(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/ConfirmRestore" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::confirm_restore)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::confirm_restore(service, request)),
+                    )
                 }
                 "/mintmark.cluster.v1.Cluster/PreviewRestore" => {
-                    crate::unary::serve!(self, req, <T as Cluster>::preview_restore)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::preview_restore(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ClusterServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.cluster.v1.Cluster";
-    impl<T> tonic::server::NamedService for ClusterServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -270,186 +270,95 @@ pub mod compliance_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod compliance_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ComplianceServer.
-    pub trait Compliance: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.compliance.v1.Compliance";
+    pub trait Compliance: Send + std::marker::Sync + 'static {
         /// Puts the hash of a report into the audit log, for whoever may read some of it.
         fn record_report(
             &self,
             request: tonic::Request<super::RecordReportRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RecordReportResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::RecordReportResponse>, tonic::Status>,
+        > + Send;
         /// A grant stays until its next review. One that does not exist any more stays gone.
         fn confirm_grant(
             &self,
             request: tonic::Request<super::ConfirmGrantRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ConfirmGrantResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ConfirmGrantResponse>, tonic::Status>,
+        > + Send;
         fn open_incident(
             &self,
             request: tonic::Request<super::OpenIncidentRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::state::v1::Incident>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::state::v1::Incident>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Adds a note, marks a duty as done, closes it.
         fn change_incident(
             &self,
             request: tonic::Request<super::ChangeIncidentRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::state::v1::Incident>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::state::v1::Incident>,
+                tonic::Status,
+            >,
+        > + Send;
         fn list_incidents(
             &self,
             request: tonic::Request<super::ListIncidentsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListIncidentsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListIncidentsResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct ComplianceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ComplianceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ComplianceServer<T>
-    where
-        T: Compliance,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(ComplianceServer, Compliance);
+    impl<T: Compliance> ComplianceServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.compliance.v1.Compliance/RecordReport" => {
-                    crate::unary::serve!(self, req, <T as Compliance>::record_report)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::record_report(service, request)),
+                    )
                 }
                 "/mintmark.compliance.v1.Compliance/ConfirmGrant" => {
-                    crate::unary::serve!(self, req, <T as Compliance>::confirm_grant)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::confirm_grant(service, request)),
+                    )
                 }
                 "/mintmark.compliance.v1.Compliance/OpenIncident" => {
-                    crate::unary::serve!(self, req, <T as Compliance>::open_incident)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::open_incident(service, request)),
+                    )
                 }
                 "/mintmark.compliance.v1.Compliance/ChangeIncident" => {
-                    crate::unary::serve!(self, req, <T as Compliance>::change_incident)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::change_incident(service, request)),
+                    )
                 }
                 "/mintmark.compliance.v1.Compliance/ListIncidents" => {
-                    crate::unary::serve!(self, req, <T as Compliance>::list_incidents)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_incidents(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ComplianceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.compliance.v1.Compliance";
-    impl<T> tonic::server::NamedService for ComplianceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

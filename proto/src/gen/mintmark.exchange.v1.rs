@@ -470,207 +470,126 @@ pub mod exchange_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod exchange_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ExchangeServer.
-    pub trait Exchange: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.exchange.v1.Exchange";
+    pub trait Exchange: Send + std::marker::Sync + 'static {
         /// Gives an SVID for a token of an issuer that the cluster knows. Each token counts once.
         fn exchange_token(
             &self,
             request: tonic::Request<super::ExchangeTokenRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ExchangeTokenResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ExchangeTokenResponse>, tonic::Status>,
+        > + Send;
         /// Adds an issuer, or replaces the one with its name.
         fn put_issuer(
             &self,
             request: tonic::Request<super::PutIssuerRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PutIssuerResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::PutIssuerResponse>, tonic::Status>,
+        > + Send;
         fn remove_issuer(
             &self,
             request: tonic::Request<super::RemoveIssuerRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RemoveIssuerResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::RemoveIssuerResponse>, tonic::Status>,
+        > + Send;
         fn list_issuers(
             &self,
             request: tonic::Request<super::ListIssuersRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListIssuersResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListIssuersResponse>, tonic::Status>,
+        > + Send;
         /// Lets a program get tokens that say that it acts for the caller, who is a person. The same again changes when it ends.
         fn create_delegation(
             &self,
             request: tonic::Request<super::CreateDelegationRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CreateDelegationResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::CreateDelegationResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// The caller's own.
         fn list_delegations(
             &self,
             request: tonic::Request<super::ListDelegationsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListDelegationsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListDelegationsResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn end_delegation(
             &self,
             request: tonic::Request<super::EndDelegationRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::EndDelegationResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::EndDelegationResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct ExchangeServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ExchangeServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ExchangeServer<T>
-    where
-        T: Exchange,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(ExchangeServer, Exchange);
+    impl<T: Exchange> ExchangeServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.exchange.v1.Exchange/ExchangeToken" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::exchange_token)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::exchange_token(service, request)),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/PutIssuer" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::put_issuer)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::put_issuer(service, request)),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/RemoveIssuer" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::remove_issuer)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::remove_issuer(service, request)),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/ListIssuers" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::list_issuers)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_issuers(service, request)),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/CreateDelegation" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::create_delegation)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::create_delegation(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/ListDelegations" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::list_delegations)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_delegations(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.exchange.v1.Exchange/EndDelegation" => {
-                    crate::unary::serve!(self, req, <T as Exchange>::end_delegation)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::end_delegation(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ExchangeServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.exchange.v1.Exchange";
-    impl<T> tonic::server::NamedService for ExchangeServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -391,213 +391,136 @@ pub mod governance_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod governance_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with GovernanceServer.
-    pub trait Governance: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.governance.v1.Governance";
+    pub trait Governance: Send + std::marker::Sync + 'static {
         fn get_status(
             &self,
             request: tonic::Request<super::GetStatusRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetStatusResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetStatusResponse>, tonic::Status>,
+        > + Send;
         /// From here on roles can be granted. The first grant is an admin's. Only at a server's private socket.
         fn enable(
             &self,
             request: tonic::Request<super::EnableRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::EnableResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::EnableResponse>, tonic::Status>,
+        > + Send;
         /// Makes a grant, or puts it in the place of the one with its id: so a request can be repeated.
         fn put_grant(
             &self,
             request: tonic::Request<super::PutGrantRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PutGrantResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::PutGrantResponse>, tonic::Status>,
+        > + Send;
         fn list_grants(
             &self,
             request: tonic::Request<super::ListGrantsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListGrantsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListGrantsResponse>, tonic::Status>,
+        > + Send;
         fn end_grant(
             &self,
             request: tonic::Request<super::EndGrantRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::EndGrantResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::EndGrantResponse>, tonic::Status>,
+        > + Send;
         fn list_operators(
             &self,
             request: tonic::Request<super::ListOperatorsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListOperatorsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListOperatorsResponse>, tonic::Status>,
+        > + Send;
         /// Nothing is answered any more, open streams included, until somebody resumes the operator.
         fn suspend_operator(
             &self,
             request: tonic::Request<super::SuspendOperatorRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::SuspendOperatorResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::SuspendOperatorResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         fn resume_operator(
             &self,
             request: tonic::Request<super::ResumeOperatorRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ResumeOperatorResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ResumeOperatorResponse>,
+                tonic::Status,
+            >,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct GovernanceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> GovernanceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for GovernanceServer<T>
-    where
-        T: Governance,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(GovernanceServer, Governance);
+    impl<T: Governance> GovernanceServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.governance.v1.Governance/GetStatus" => {
-                    crate::unary::serve!(self, req, <T as Governance>::get_status)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_status(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/Enable" => {
-                    crate::unary::serve!(self, req, <T as Governance>::enable)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::enable(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/PutGrant" => {
-                    crate::unary::serve!(self, req, <T as Governance>::put_grant)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::put_grant(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/ListGrants" => {
-                    crate::unary::serve!(self, req, <T as Governance>::list_grants)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_grants(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/EndGrant" => {
-                    crate::unary::serve!(self, req, <T as Governance>::end_grant)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::end_grant(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/ListOperators" => {
-                    crate::unary::serve!(self, req, <T as Governance>::list_operators)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_operators(service, request)),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/SuspendOperator" => {
-                    crate::unary::serve!(self, req, <T as Governance>::suspend_operator)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::suspend_operator(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.governance.v1.Governance/ResumeOperator" => {
-                    crate::unary::serve!(self, req, <T as Governance>::resume_operator)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::resume_operator(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for GovernanceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.governance.v1.Governance";
-    impl<T> tonic::server::NamedService for GovernanceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

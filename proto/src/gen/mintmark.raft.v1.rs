@@ -2570,331 +2570,186 @@ pub mod peer_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod peer_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
-    pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.raft.v1.Peer";
+    pub trait Peer: Send + std::marker::Sync + 'static {
         fn hello(
             &self,
             request: tonic::Request<super::HelloRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::HelloResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::HelloResponse>, tonic::Status>,
+        > + Send;
         fn append_entries(
             &self,
             request: tonic::Request<super::AppendEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::AppendEntriesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::AppendEntriesResponse>, tonic::Status>,
+        > + Send;
         fn vote(
             &self,
             request: tonic::Request<super::VoteRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::VoteResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::VoteResponse>, tonic::Status>,
+        > + Send;
         /// Asks whether the member would vote for the caller. Changes nothing. Release
         /// 0.3 does not implement it.
         fn pre_vote(
             &self,
             request: tonic::Request<super::PreVoteRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::PreVoteResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::PreVoteResponse>, tonic::Status>,
+        > + Send;
         fn install_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::SnapshotResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::SnapshotResponse>, tonic::Status>,
+        > + Send;
         /// Hands a command to the leader; the reply carries its result.
         fn propose(
             &self,
             request: tonic::Request<super::ProposeRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ProposeResponse>, tonic::Status>,
+        > + Send;
         /// Hands a change of the Raft membership to the leader.
         fn change_membership(
             &self,
             request: tonic::Request<super::ChangeMembershipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ChangeMembershipResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ChangeMembershipResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// The leader's read index, confirmed by a quorum.
         fn read_index(
             &self,
             request: tonic::Request<super::ReadIndexRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ReadIndexResponse>,
-            tonic::Status,
-        >> + Send;
-        /// Server streaming response type for the FetchLeaves method.
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ReadIndexResponse>, tonic::Status>,
+        > + Send;
         type FetchLeavesStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::LeafChunk, tonic::Status>,
+                Item = Result<super::LeafChunk, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// Audit leaves a member lacks after a snapshot.
         fn fetch_leaves(
             &self,
             request: tonic::Request<super::FetchLeavesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::FetchLeavesStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::FetchLeavesStream>, tonic::Status>,
+        > + Send;
         /// Every member asks every other one, once a second, leader or not: what its
         /// clock shows, and where its state stands.
         fn compare(
             &self,
             request: tonic::Request<super::CompareRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::CompareResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CompareResponse>, tonic::Status>,
+        > + Send;
         /// What the member knows of these agents by itself.
         fn see_agents(
             &self,
             request: tonic::Request<super::SeeAgentsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::SeeAgentsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::SeeAgentsResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct PeerServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> PeerServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for PeerServer<T>
-    where
-        T: Peer,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(PeerServer, Peer);
+    impl<T: Peer> PeerServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.raft.v1.Peer/Hello" => {
-                    crate::unary::serve!(self, req, <T as Peer>::hello)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::hello(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/AppendEntries" => {
-                    crate::unary::serve!(self, req, <T as Peer>::append_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::append_entries(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/Vote" => {
-                    crate::unary::serve!(self, req, <T as Peer>::vote)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::vote(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/PreVote" => {
-                    crate::unary::serve!(self, req, <T as Peer>::pre_vote)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::pre_vote(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/InstallSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct InstallSnapshotSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::ClientStreamingService<super::SnapshotChunk>
-                    for InstallSnapshotSvc<T> {
-                        type Response = super::SnapshotResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::SnapshotChunk>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::install_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = InstallSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.client_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::client_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::install_snapshot(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/Propose" => {
-                    crate::unary::serve!(self, req, <T as Peer>::propose)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::propose(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/ChangeMembership" => {
-                    crate::unary::serve!(self, req, <T as Peer>::change_membership)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::change_membership(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/ReadIndex" => {
-                    crate::unary::serve!(self, req, <T as Peer>::read_index)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::read_index(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/FetchLeaves" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchLeavesSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::ServerStreamingService<super::FetchLeavesRequest>
-                    for FetchLeavesSvc<T> {
-                        type Response = super::LeafChunk;
-                        type ResponseStream = T::FetchLeavesStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FetchLeavesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::fetch_leaves(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchLeavesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::fetch_leaves(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/Compare" => {
-                    crate::unary::serve!(self, req, <T as Peer>::compare)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::compare(service, request)),
+                    )
                 }
                 "/mintmark.raft.v1.Peer/SeeAgents" => {
-                    crate::unary::serve!(self, req, <T as Peer>::see_agents)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::see_agents(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for PeerServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.raft.v1.Peer";
-    impl<T> tonic::server::NamedService for PeerServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Whose store this is. Written when the store is made and never changed.

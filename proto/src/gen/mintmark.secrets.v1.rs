@@ -431,222 +431,134 @@ pub mod secrets_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod secrets_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with SecretsServer.
-    pub trait Secrets: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.secrets.v1.Secrets";
+    /// On the servers.
+    pub trait Secrets: Send + std::marker::Sync + 'static {
         /// Stores a new secret.
         fn create_secret(
             &self,
             request: tonic::Request<super::CreateSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CreateSecretResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CreateSecretResponse>, tonic::Status>,
+        > + Send;
         /// Replaces the value of a secret, or what is known of it.
         fn update_secret(
             &self,
             request: tonic::Request<super::UpdateSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::UpdateSecretResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::UpdateSecretResponse>, tonic::Status>,
+        > + Send;
         /// Forgets a secret with its value. Entries that named it do not name a later one of the same name.
         fn delete_secret(
             &self,
             request: tonic::Request<super::DeleteSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::DeleteSecretResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::DeleteSecretResponse>, tonic::Status>,
+        > + Send;
         fn list_secrets(
             &self,
             request: tonic::Request<super::ListSecretsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListSecretsResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListSecretsResponse>, tonic::Status>,
+        > + Send;
         /// Lets the workloads of an entry have a secret.
         fn allow_entry(
             &self,
             request: tonic::Request<super::AllowEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::AllowEntryResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::AllowEntryResponse>, tonic::Status>,
+        > + Send;
         /// Takes that back.
         fn withdraw_entry(
             &self,
             request: tonic::Request<super::WithdrawEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::WithdrawEntryResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::WithdrawEntryResponse>, tonic::Status>,
+        > + Send;
         /// The value, for a person at a server's private socket.
         fn read_secret(
             &self,
             request: tonic::Request<super::ReadSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ReadSecretResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ReadSecretResponse>, tonic::Status>,
+        > + Send;
         /// The value, for a workload of the calling agent.
         fn fetch_secret(
             &self,
             request: tonic::Request<super::FetchSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::FetchSecretResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::FetchSecretResponse>, tonic::Status>,
+        > + Send;
     }
-    /// On the servers.
-    #[derive(Debug)]
-    pub struct SecretsServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> SecretsServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for SecretsServer<T>
-    where
-        T: Secrets,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(SecretsServer, Secrets);
+    impl<T: Secrets> SecretsServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.secrets.v1.Secrets/CreateSecret" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::create_secret)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::create_secret(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/UpdateSecret" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::update_secret)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::update_secret(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/DeleteSecret" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::delete_secret)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::delete_secret(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/ListSecrets" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::list_secrets)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_secrets(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/AllowEntry" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::allow_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::allow_entry(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/WithdrawEntry" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::withdraw_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::withdraw_entry(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/ReadSecret" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::read_secret)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::read_secret(service, request)),
+                    )
                 }
                 "/mintmark.secrets.v1.Secrets/FetchSecret" => {
-                    crate::unary::serve!(self, req, <T as Secrets>::fetch_secret)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::fetch_secret(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for SecretsServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.secrets.v1.Secrets";
-    impl<T> tonic::server::NamedService for SecretsServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Generated client implementations.
@@ -760,194 +672,41 @@ pub mod workload_secrets_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod workload_secrets_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with WorkloadSecretsServer.
-    pub trait WorkloadSecrets: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the WatchSecret method.
+    pub const SERVICE_NAME: &str = "mintmark.secrets.v1.WorkloadSecrets";
+    /// On the agent's public socket, for workloads.
+    pub trait WorkloadSecrets: Send + std::marker::Sync + 'static {
         type WatchSecretStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::WatchSecretResponse, tonic::Status>,
+                Item = Result<super::WatchSecretResponse, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         /// The value of a secret now, and each later one.
         fn watch_secret(
             &self,
             request: tonic::Request<super::WatchSecretRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::WatchSecretStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<Self::WatchSecretStream>, tonic::Status>,
+        > + Send;
     }
-    /// On the agent's public socket, for workloads.
-    #[derive(Debug)]
-    pub struct WorkloadSecretsServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> WorkloadSecretsServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for WorkloadSecretsServer<T>
-    where
-        T: WorkloadSecrets,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(WorkloadSecretsServer, WorkloadSecrets);
+    impl<T: WorkloadSecrets> WorkloadSecretsServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.secrets.v1.WorkloadSecrets/WatchSecret" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchSecretSvc<T: WorkloadSecrets>(pub Arc<T>);
-                    impl<
-                        T: WorkloadSecrets,
-                    > tonic::server::ServerStreamingService<super::WatchSecretRequest>
-                    for WatchSecretSvc<T> {
-                        type Response = super::WatchSecretResponse;
-                        type ResponseStream = T::WatchSecretStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WatchSecretRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as WorkloadSecrets>::watch_secret(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchSecretSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::watch_secret(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for WorkloadSecretsServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.secrets.v1.WorkloadSecrets";
-    impl<T> tonic::server::NamedService for WorkloadSecretsServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -522,246 +522,187 @@ pub mod sign_in_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod sign_in_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with SignInServer.
-    pub trait SignIn: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "mintmark.signin.v1.SignIn";
+    pub trait SignIn: Send + std::marker::Sync + 'static {
         /// The provider to sign in at, and a nonce for one sign-in on this server.
         fn get_nonce(
             &self,
             request: tonic::Request<super::GetNonceRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetNonceResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::GetNonceResponse>, tonic::Status>,
+        > + Send;
         /// Gives an SVID for an ID token that was made for the key in the CSR.
         fn sign_in_by_token(
             &self,
             request: tonic::Request<super::SignInByTokenRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Session>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::Session>, tonic::Status>,
+        > + Send;
         /// Gives an SVID for an API key.
         fn sign_in_by_key(
             &self,
             request: tonic::Request<super::SignInByKeyRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Session>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::Session>, tonic::Status>,
+        > + Send;
         /// The next SVID of a session, once the provider has agreed again. The last one may have expired.
         fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::Session>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::Session>, tonic::Status>,
+        > + Send;
         /// Ends the caller's session everywhere.
         fn sign_out(
             &self,
             request: tonic::Request<super::SignOutRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::SignOutResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::SignOutResponse>, tonic::Status>,
+        > + Send;
         /// Who the caller is to this cluster, and what it may do.
         fn who_am_i(
             &self,
             request: tonic::Request<super::WhoAmIRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<super::WhoAmIResponse>, tonic::Status>> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::WhoAmIResponse>, tonic::Status>,
+        > + Send;
         /// What providers call operators. For those who see everything.
         fn list_names(
             &self,
             request: tonic::Request<super::ListNamesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListNamesResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListNamesResponse>, tonic::Status>,
+        > + Send;
         /// Forgets a name for good. The operator's id stays in the audit log, and is nobody's from then on.
         fn erase_name(
             &self,
             request: tonic::Request<super::EraseNameRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::EraseNameResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::EraseNameResponse>, tonic::Status>,
+        > + Send;
         fn create_key(
             &self,
             request: tonic::Request<super::CreateKeyRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CreateKeyResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CreateKeyResponse>, tonic::Status>,
+        > + Send;
         fn list_keys(
             &self,
             request: tonic::Request<super::ListKeysRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListKeysResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListKeysResponse>, tonic::Status>,
+        > + Send;
         fn rotate_key(
             &self,
             request: tonic::Request<super::RotateKeyRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CreateKeyResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CreateKeyResponse>, tonic::Status>,
+        > + Send;
         fn revoke_key(
             &self,
             request: tonic::Request<super::RevokeKeyRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeKeyResponse>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::RevokeKeyResponse>, tonic::Status>,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct SignInServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> SignInServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for SignInServer<T>
-    where
-        T: SignIn,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(SignInServer, SignIn);
+    impl<T: SignIn> SignInServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/mintmark.signin.v1.SignIn/GetNonce" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::get_nonce)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_nonce(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/SignInByToken" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::sign_in_by_token)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::sign_in_by_token(service, request),
+                        ),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/SignInByKey" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::sign_in_by_key)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::sign_in_by_key(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/Renew" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::renew)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::renew(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/SignOut" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::sign_out)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::sign_out(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/WhoAmI" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::who_am_i)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::who_am_i(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/ListNames" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::list_names)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_names(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/EraseName" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::erase_name)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::erase_name(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/CreateKey" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::create_key)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::create_key(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/ListKeys" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::list_keys)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_keys(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/RotateKey" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::rotate_key)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::rotate_key(service, request)),
+                    )
                 }
                 "/mintmark.signin.v1.SignIn/RevokeKey" => {
-                    crate::unary::serve!(self, req, <T as SignIn>::revoke_key)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::revoke_key(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for SignInServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "mintmark.signin.v1.SignIn";
-    impl<T> tonic::server::NamedService for SignInServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -253,332 +253,109 @@ pub mod api_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod api_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ApiServer.
-    pub trait Api: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the SubscribeToX509SVID method.
+    pub const SERVICE_NAME: &str = "spiffe.broker.API";
+    pub trait Api: Send + std::marker::Sync + 'static {
         type SubscribeToX509SVIDStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<
-                    crate::spiffe::workload::X509svidResponse,
-                    tonic::Status,
-                >,
+                Item = Result<crate::spiffe::workload::X509svidResponse, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         fn subscribe_to_x509svid(
             &self,
             request: tonic::Request<super::SubscribeToX509svidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::SubscribeToX509SVIDStream>,
-            tonic::Status,
-        >> + Send;
-        /// Server streaming response type for the SubscribeToX509Bundles method.
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<Self::SubscribeToX509SVIDStream>,
+                tonic::Status,
+            >,
+        > + Send;
         type SubscribeToX509BundlesStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<
+                Item = Result<
                     crate::spiffe::workload::X509BundlesResponse,
                     tonic::Status,
                 >,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         fn subscribe_to_x509_bundles(
             &self,
             request: tonic::Request<super::SubscribeToX509BundlesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::SubscribeToX509BundlesStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<Self::SubscribeToX509BundlesStream>,
+                tonic::Status,
+            >,
+        > + Send;
         fn fetch_jwtsvid(
             &self,
             request: tonic::Request<super::FetchJwtsvidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<crate::spiffe::workload::JwtsvidResponse>,
-            tonic::Status,
-        >> + Send;
-        /// Server streaming response type for the SubscribeToJWTBundles method.
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<crate::spiffe::workload::JwtsvidResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         type SubscribeToJWTBundlesStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<
-                    crate::spiffe::workload::JwtBundlesResponse,
-                    tonic::Status,
-                >,
+                Item = Result<crate::spiffe::workload::JwtBundlesResponse, tonic::Status>,
             >
-            + std::marker::Send
+            + Send
             + 'static;
         fn subscribe_to_jwt_bundles(
             &self,
             request: tonic::Request<super::SubscribeToJwtBundlesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<Self::SubscribeToJWTBundlesStream>,
-            tonic::Status,
-        >> + Send;
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<Self::SubscribeToJWTBundlesStream>,
+                tonic::Status,
+            >,
+        > + Send;
     }
-    #[derive(Debug)]
-    pub struct ApiServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ApiServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ApiServer<T>
-    where
-        T: Api,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(ApiServer, Api);
+    impl<T: Api> ApiServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spiffe.broker.API/SubscribeToX509SVID" => {
-                    #[allow(non_camel_case_types)]
-                    struct SubscribeToX509SVIDSvc<T: Api>(pub Arc<T>);
-                    impl<
-                        T: Api,
-                    > tonic::server::ServerStreamingService<
-                        super::SubscribeToX509svidRequest,
-                    > for SubscribeToX509SVIDSvc<T> {
-                        type Response = crate::spiffe::workload::X509svidResponse;
-                        type ResponseStream = T::SubscribeToX509SVIDStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SubscribeToX509svidRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Api>::subscribe_to_x509svid(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SubscribeToX509SVIDSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::subscribe_to_x509svid(service, request),
+                        ),
+                    )
                 }
                 "/spiffe.broker.API/SubscribeToX509Bundles" => {
-                    #[allow(non_camel_case_types)]
-                    struct SubscribeToX509BundlesSvc<T: Api>(pub Arc<T>);
-                    impl<
-                        T: Api,
-                    > tonic::server::ServerStreamingService<
-                        super::SubscribeToX509BundlesRequest,
-                    > for SubscribeToX509BundlesSvc<T> {
-                        type Response = crate::spiffe::workload::X509BundlesResponse;
-                        type ResponseStream = T::SubscribeToX509BundlesStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SubscribeToX509BundlesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Api>::subscribe_to_x509_bundles(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SubscribeToX509BundlesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::subscribe_to_x509_bundles(service, request),
+                        ),
+                    )
                 }
                 "/spiffe.broker.API/FetchJWTSVID" => {
-                    crate::unary::serve!(self, req, <T as Api>::fetch_jwtsvid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::fetch_jwtsvid(service, request)),
+                    )
                 }
                 "/spiffe.broker.API/SubscribeToJWTBundles" => {
-                    #[allow(non_camel_case_types)]
-                    struct SubscribeToJWTBundlesSvc<T: Api>(pub Arc<T>);
-                    impl<
-                        T: Api,
-                    > tonic::server::ServerStreamingService<
-                        super::SubscribeToJwtBundlesRequest,
-                    > for SubscribeToJWTBundlesSvc<T> {
-                        type Response = crate::spiffe::workload::JwtBundlesResponse;
-                        type ResponseStream = T::SubscribeToJWTBundlesStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SubscribeToJwtBundlesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Api>::subscribe_to_jwt_bundles(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SubscribeToJWTBundlesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::server_streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::subscribe_to_jwt_bundles(service, request),
+                        ),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ApiServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spiffe.broker.API";
-    impl<T> tonic::server::NamedService for ApiServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

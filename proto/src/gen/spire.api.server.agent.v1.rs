@@ -479,283 +479,166 @@ pub mod agent_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod agent_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with AgentServer.
-    pub trait Agent: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.agent.v1.Agent";
+    pub trait Agent: Send + std::marker::Sync + 'static {
         fn count_agents(
             &self,
             request: tonic::Request<super::CountAgentsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CountAgentsResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CountAgentsResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn list_agents(
             &self,
             request: tonic::Request<super::ListAgentsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListAgentsResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListAgentsResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_agent(
             &self,
             request: tonic::Request<super::GetAgentRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::Agent>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::Agent>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Forgets an agent; it may attest again.
         fn delete_agent(
             &self,
             request: tonic::Request<super::DeleteAgentRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<()>, tonic::Status>> + Send {
+        ) -> impl Future<Output = Result<tonic::Response<()>, tonic::Status>> + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Forgets an agent and refuses it until it is deleted.
         fn ban_agent(
             &self,
             request: tonic::Request<super::BanAgentRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<()>, tonic::Status>> + Send {
+        ) -> impl Future<Output = Result<tonic::Response<()>, tonic::Status>> + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Open to callers without an identity: this is how they get one.
         fn attest_agent(
             &self,
             request: tonic::Request<tonic::Streaming<super::AttestAgentRequest>>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<BoxStream<super::AttestAgentResponse>>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<tonic::codegen::BoxStream<super::AttestAgentResponse>>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn renew_agent(
             &self,
             request: tonic::Request<super::RenewAgentRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RenewAgentResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::RenewAgentResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn create_join_token(
             &self,
             request: tonic::Request<super::CreateJoinTokenRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::JoinToken>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::JoinToken>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn post_status(
             &self,
             request: tonic::Request<super::PostStatusRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PostStatusResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::PostStatusResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    #[derive(Debug)]
-    pub struct AgentServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> AgentServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for AgentServer<T>
-    where
-        T: Agent,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(AgentServer, Agent);
+    impl<T: Agent> AgentServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.agent.v1.Agent/CountAgents" => {
-                    crate::unary::serve!(self, req, <T as Agent>::count_agents)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::count_agents(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/ListAgents" => {
-                    crate::unary::serve!(self, req, <T as Agent>::list_agents)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_agents(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/GetAgent" => {
-                    crate::unary::serve!(self, req, <T as Agent>::get_agent)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_agent(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/DeleteAgent" => {
-                    crate::unary::serve!(self, req, <T as Agent>::delete_agent)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::delete_agent(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/BanAgent" => {
-                    crate::unary::serve!(self, req, <T as Agent>::ban_agent)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::ban_agent(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/AttestAgent" => {
-                    #[allow(non_camel_case_types)]
-                    struct AttestAgentSvc<T: Agent>(pub Arc<T>);
-                    impl<
-                        T: Agent,
-                    > tonic::server::StreamingService<super::AttestAgentRequest>
-                    for AttestAgentSvc<T> {
-                        type Response = super::AttestAgentResponse;
-                        type ResponseStream = BoxStream<super::AttestAgentResponse>;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::AttestAgentRequest>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Agent>::attest_agent(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AttestAgentSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::attest_agent(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/RenewAgent" => {
-                    crate::unary::serve!(self, req, <T as Agent>::renew_agent)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::renew_agent(service, request)),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/CreateJoinToken" => {
-                    crate::unary::serve!(self, req, <T as Agent>::create_join_token)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::create_join_token(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.agent.v1.Agent/PostStatus" => {
-                    crate::unary::serve!(self, req, <T as Agent>::post_status)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::post_status(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for AgentServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.agent.v1.Agent";
-    impl<T> tonic::server::NamedService for AgentServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -608,266 +608,233 @@ pub mod bundle_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod bundle_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with BundleServer.
-    pub trait Bundle: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.bundle.v1.Bundle";
+    pub trait Bundle: Send + std::marker::Sync + 'static {
         fn count_bundles(
             &self,
             request: tonic::Request<super::CountBundlesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CountBundlesResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CountBundlesResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Open to callers without an identity.
         fn get_bundle(
             &self,
             request: tonic::Request<super::GetBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::Bundle>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn append_bundle(
             &self,
             request: tonic::Request<super::AppendBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::Bundle>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn publish_jwt_authority(
             &self,
             request: tonic::Request<super::PublishJwtAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PublishJwtAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PublishJwtAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn publish_wit_authority(
             &self,
             request: tonic::Request<super::PublishWitAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PublishWitAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PublishWitAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn list_federated_bundles(
             &self,
             request: tonic::Request<super::ListFederatedBundlesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListFederatedBundlesResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListFederatedBundlesResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_federated_bundle(
             &self,
             request: tonic::Request<super::GetFederatedBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::Bundle>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::Bundle>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_create_federated_bundle(
             &self,
             request: tonic::Request<super::BatchCreateFederatedBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchCreateFederatedBundleResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchCreateFederatedBundleResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_update_federated_bundle(
             &self,
             request: tonic::Request<super::BatchUpdateFederatedBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchUpdateFederatedBundleResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchUpdateFederatedBundleResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_set_federated_bundle(
             &self,
             request: tonic::Request<super::BatchSetFederatedBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchSetFederatedBundleResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchSetFederatedBundleResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_delete_federated_bundle(
             &self,
             request: tonic::Request<super::BatchDeleteFederatedBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchDeleteFederatedBundleResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchDeleteFederatedBundleResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    #[derive(Debug)]
-    pub struct BundleServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> BundleServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for BundleServer<T>
-    where
-        T: Bundle,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(BundleServer, Bundle);
+    impl<T: Bundle> BundleServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.bundle.v1.Bundle/CountBundles" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::count_bundles)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::count_bundles(service, request)),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/GetBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::get_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_bundle(service, request)),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/AppendBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::append_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::append_bundle(service, request)),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/PublishJWTAuthority" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::publish_jwt_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::publish_jwt_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/PublishWITAuthority" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::publish_wit_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::publish_wit_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/ListFederatedBundles" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::list_federated_bundles)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_federated_bundles(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/GetFederatedBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::get_federated_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_federated_bundle(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/BatchCreateFederatedBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::batch_create_federated_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_create_federated_bundle(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/BatchUpdateFederatedBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::batch_update_federated_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_update_federated_bundle(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/BatchSetFederatedBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::batch_set_federated_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_set_federated_bundle(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.bundle.v1.Bundle/BatchDeleteFederatedBundle" => {
-                    crate::unary::serve!(self, req, <T as Bundle>::batch_delete_federated_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_delete_federated_bundle(service, request),
+                        ),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for BundleServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.bundle.v1.Bundle";
-    impl<T> tonic::server::NamedService for BundleServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

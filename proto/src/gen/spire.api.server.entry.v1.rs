@@ -507,81 +507,81 @@ pub mod entry_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod entry_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with EntryServer.
-    pub trait Entry: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.entry.v1.Entry";
+    pub trait Entry: Send + std::marker::Sync + 'static {
         fn count_entries(
             &self,
             request: tonic::Request<super::CountEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::CountEntriesResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CountEntriesResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn list_entries(
             &self,
             request: tonic::Request<super::ListEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListEntriesResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::ListEntriesResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_entry(
             &self,
             request: tonic::Request<super::GetEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::Entry>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::super::super::super::types::Entry>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_create_entry(
             &self,
             request: tonic::Request<super::BatchCreateEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchCreateEntryResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchCreateEntryResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_update_entry(
             &self,
             request: tonic::Request<super::BatchUpdateEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchUpdateEntryResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchUpdateEntryResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_delete_entry(
             &self,
             request: tonic::Request<super::BatchDeleteEntryRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchDeleteEntryResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchDeleteEntryResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Everything the calling agent may serve.
         fn get_authorized_entries(
             &self,
             request: tonic::Request<super::GetAuthorizedEntriesRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetAuthorizedEntriesResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetAuthorizedEntriesResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// The same in steps: a small set comes whole; of a large one first the
@@ -591,198 +591,92 @@ pub mod entry_server {
             request: tonic::Request<
                 tonic::Streaming<super::SyncAuthorizedEntriesRequest>,
             >,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<BoxStream<super::SyncAuthorizedEntriesResponse>>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<
+                    tonic::codegen::BoxStream<super::SyncAuthorizedEntriesResponse>,
+                >,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    #[derive(Debug)]
-    pub struct EntryServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> EntryServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for EntryServer<T>
-    where
-        T: Entry,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(EntryServer, Entry);
+    impl<T: Entry> EntryServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.entry.v1.Entry/CountEntries" => {
-                    crate::unary::serve!(self, req, <T as Entry>::count_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::count_entries(service, request)),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/ListEntries" => {
-                    crate::unary::serve!(self, req, <T as Entry>::list_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::list_entries(service, request)),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/GetEntry" => {
-                    crate::unary::serve!(self, req, <T as Entry>::get_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::get_entry(service, request)),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/BatchCreateEntry" => {
-                    crate::unary::serve!(self, req, <T as Entry>::batch_create_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_create_entry(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/BatchUpdateEntry" => {
-                    crate::unary::serve!(self, req, <T as Entry>::batch_update_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_update_entry(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/BatchDeleteEntry" => {
-                    crate::unary::serve!(self, req, <T as Entry>::batch_delete_entry)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_delete_entry(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/GetAuthorizedEntries" => {
-                    crate::unary::serve!(self, req, <T as Entry>::get_authorized_entries)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_authorized_entries(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.entry.v1.Entry/SyncAuthorizedEntries" => {
-                    #[allow(non_camel_case_types)]
-                    struct SyncAuthorizedEntriesSvc<T: Entry>(pub Arc<T>);
-                    impl<
-                        T: Entry,
-                    > tonic::server::StreamingService<
-                        super::SyncAuthorizedEntriesRequest,
-                    > for SyncAuthorizedEntriesSvc<T> {
-                        type Response = super::SyncAuthorizedEntriesResponse;
-                        type ResponseStream = BoxStream<
-                            super::SyncAuthorizedEntriesResponse,
-                        >;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::SyncAuthorizedEntriesRequest>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Entry>::sync_authorized_entries(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SyncAuthorizedEntriesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    crate::server::streaming(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::sync_authorized_entries(service, request),
+                        ),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for EntryServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.entry.v1.Entry";
-    impl<T> tonic::server::NamedService for EntryServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

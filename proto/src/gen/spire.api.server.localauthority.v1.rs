@@ -750,338 +750,362 @@ pub mod local_authority_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod local_authority_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with LocalAuthorityServer.
-    pub trait LocalAuthority: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.localauthority.v1.LocalAuthority";
+    /// In SPIRE each server has authorities of its own; here they are the cluster's.
+    pub trait LocalAuthority: Send + std::marker::Sync + 'static {
         fn get_jwt_authority_state(
             &self,
             request: tonic::Request<super::GetJwtAuthorityStateRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetJwtAuthorityStateResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetJwtAuthorityStateResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn prepare_jwt_authority(
             &self,
             request: tonic::Request<super::PrepareJwtAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PrepareJwtAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PrepareJwtAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn activate_jwt_authority(
             &self,
             request: tonic::Request<super::ActivateJwtAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ActivateJwtAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ActivateJwtAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn taint_jwt_authority(
             &self,
             request: tonic::Request<super::TaintJwtAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TaintJwtAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::TaintJwtAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn revoke_jwt_authority(
             &self,
             request: tonic::Request<super::RevokeJwtAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeJwtAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeJwtAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_x509_authority_state(
             &self,
             request: tonic::Request<super::GetX509AuthorityStateRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetX509AuthorityStateResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetX509AuthorityStateResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn prepare_x509_authority(
             &self,
             request: tonic::Request<super::PrepareX509AuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PrepareX509AuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PrepareX509AuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn activate_x509_authority(
             &self,
             request: tonic::Request<super::ActivateX509AuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ActivateX509AuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ActivateX509AuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn taint_x509_authority(
             &self,
             request: tonic::Request<super::TaintX509AuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TaintX509AuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::TaintX509AuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn revoke_x509_authority(
             &self,
             request: tonic::Request<super::RevokeX509AuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeX509AuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeX509AuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn taint_x509_upstream_authority(
             &self,
             request: tonic::Request<super::TaintX509UpstreamAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TaintX509UpstreamAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::TaintX509UpstreamAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn revoke_x509_upstream_authority(
             &self,
             request: tonic::Request<super::RevokeX509UpstreamAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeX509UpstreamAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeX509UpstreamAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_wit_authority_state(
             &self,
             request: tonic::Request<super::GetWitAuthorityStateRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::GetWitAuthorityStateResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::GetWitAuthorityStateResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn prepare_wit_authority(
             &self,
             request: tonic::Request<super::PrepareWitAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::PrepareWitAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::PrepareWitAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn activate_wit_authority(
             &self,
             request: tonic::Request<super::ActivateWitAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ActivateWitAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ActivateWitAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn taint_wit_authority(
             &self,
             request: tonic::Request<super::TaintWitAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::TaintWitAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::TaintWitAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn revoke_wit_authority(
             &self,
             request: tonic::Request<super::RevokeWitAuthorityRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::RevokeWitAuthorityResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::RevokeWitAuthorityResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    /// In SPIRE each server has authorities of its own; here they are the cluster's.
-    #[derive(Debug)]
-    pub struct LocalAuthorityServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> LocalAuthorityServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for LocalAuthorityServer<T>
-    where
-        T: LocalAuthority,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(LocalAuthorityServer, LocalAuthority);
+    impl<T: LocalAuthority> LocalAuthorityServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetJWTAuthorityState" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_jwt_authority_state)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_jwt_authority_state(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareJWTAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_jwt_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::prepare_jwt_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateJWTAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_jwt_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::activate_jwt_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintJWTAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_jwt_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::taint_jwt_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeJWTAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_jwt_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_jwt_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetX509AuthorityState" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_x509_authority_state)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_x509_authority_state(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareX509Authority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_x509_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::prepare_x509_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateX509Authority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_x509_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::activate_x509_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509Authority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_x509_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::taint_x509_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509Authority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_x509_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_x509_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintX509UpstreamAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_x509_upstream_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::taint_x509_upstream_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeX509UpstreamAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_x509_upstream_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_x509_upstream_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/GetWITAuthorityState" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::get_wit_authority_state)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_wit_authority_state(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/PrepareWITAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::prepare_wit_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::prepare_wit_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/ActivateWITAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::activate_wit_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::activate_wit_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/TaintWITAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::taint_wit_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::taint_wit_authority(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.localauthority.v1.LocalAuthority/RevokeWITAuthority" => {
-                    crate::unary::serve!(self, req, <T as LocalAuthority>::revoke_wit_authority)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::revoke_wit_authority(service, request),
+                        ),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for LocalAuthorityServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.localauthority.v1.LocalAuthority";
-    impl<T> tonic::server::NamedService for LocalAuthorityServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -397,218 +397,142 @@ pub mod svid_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod svid_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with SvidServer.
-    pub trait Svid: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.svid.v1.SVID";
+    pub trait Svid: Send + std::marker::Sync + 'static {
         /// Mint\*: one SVID for any identity of the trust domain, without an entry.
         fn mint_x509svid(
             &self,
             request: tonic::Request<super::MintX509svidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::MintX509svidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::MintX509svidResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn mint_jwtsvid(
             &self,
             request: tonic::Request<super::MintJwtsvidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::MintJwtsvidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::MintJwtsvidResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_new_x509svid(
             &self,
             request: tonic::Request<super::BatchNewX509svidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchNewX509svidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchNewX509svidResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn new_jwtsvid(
             &self,
             request: tonic::Request<super::NewJwtsvidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NewJwtsvidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::NewJwtsvidResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn new_downstream_x509ca(
             &self,
             request: tonic::Request<super::NewDownstreamX509caRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::NewDownstreamX509caResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::NewDownstreamX509caResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn mint_witsvid(
             &self,
             request: tonic::Request<super::MintWitsvidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::MintWitsvidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::MintWitsvidResponse>, tonic::Status>,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_new_witsvid(
             &self,
             request: tonic::Request<super::BatchNewWitsvidRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchNewWitsvidResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchNewWitsvidResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    #[derive(Debug)]
-    pub struct SvidServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> SvidServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for SvidServer<T>
-    where
-        T: Svid,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(SvidServer, Svid);
+    impl<T: Svid> SvidServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.svid.v1.SVID/MintX509SVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::mint_x509svid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::mint_x509svid(service, request)),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/MintJWTSVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::mint_jwtsvid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::mint_jwtsvid(service, request)),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/BatchNewX509SVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::batch_new_x509svid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_new_x509svid(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/NewJWTSVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::new_jwtsvid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::new_jwtsvid(service, request)),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/NewDownstreamX509CA" => {
-                    crate::unary::serve!(self, req, <T as Svid>::new_downstream_x509ca)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::new_downstream_x509ca(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/MintWITSVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::mint_witsvid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::mint_witsvid(service, request)),
+                    )
                 }
                 "/spire.api.server.svid.v1.SVID/BatchNewWITSVID" => {
-                    crate::unary::serve!(self, req, <T as Svid>::batch_new_witsvid)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_new_witsvid(service, request),
+                        ),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for SvidServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.svid.v1.SVID";
-    impl<T> tonic::server::NamedService for SvidServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }

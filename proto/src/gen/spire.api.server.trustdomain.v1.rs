@@ -385,204 +385,138 @@ pub mod trust_domain_client {
         }
     }
 }
-/// Generated server implementations.
+/// Generated server implementation.
 #[cfg(feature = "services")]
 pub mod trust_domain_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with TrustDomainServer.
-    pub trait TrustDomain: std::marker::Send + std::marker::Sync + 'static {
+    pub const SERVICE_NAME: &str = "spire.api.server.trustdomain.v1.TrustDomain";
+    /// A relationship says where the bundle of another trust domain is fetched.
+    pub trait TrustDomain: Send + std::marker::Sync + 'static {
         fn list_federation_relationships(
             &self,
             request: tonic::Request<super::ListFederationRelationshipsRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::ListFederationRelationshipsResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::ListFederationRelationshipsResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn get_federation_relationship(
             &self,
             request: tonic::Request<super::GetFederationRelationshipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::super::super::super::types::FederationRelationship>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<
+                    super::super::super::super::types::FederationRelationship,
+                >,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_create_federation_relationship(
             &self,
             request: tonic::Request<super::BatchCreateFederationRelationshipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchCreateFederationRelationshipResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchCreateFederationRelationshipResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_update_federation_relationship(
             &self,
             request: tonic::Request<super::BatchUpdateFederationRelationshipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchUpdateFederationRelationshipResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchUpdateFederationRelationshipResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         fn batch_delete_federation_relationship(
             &self,
             request: tonic::Request<super::BatchDeleteFederationRelationshipRequest>,
-        ) -> impl Future<Output = std::result::Result<
-            tonic::Response<super::BatchDeleteFederationRelationshipResponse>,
-            tonic::Status,
-        >> + Send {
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::BatchDeleteFederationRelationshipResponse>,
+                tonic::Status,
+            >,
+        > + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
         /// Fetches it now.
         fn refresh_bundle(
             &self,
             request: tonic::Request<super::RefreshBundleRequest>,
-        ) -> impl Future<Output = std::result::Result<tonic::Response<()>, tonic::Status>> + Send {
+        ) -> impl Future<Output = Result<tonic::Response<()>, tonic::Status>> + Send {
             async { Err(tonic::Status::unimplemented("Not yet implemented")) }
         }
     }
-    /// A relationship says where the bundle of another trust domain is fetched.
-    #[derive(Debug)]
-    pub struct TrustDomainServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> TrustDomainServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for TrustDomainServer<T>
-    where
-        T: TrustDomain,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+    crate::server::define_server!(TrustDomainServer, TrustDomain);
+    impl<T: TrustDomain> TrustDomainServer<T> {
+        fn route(
+            &self,
+            request: crate::server::HttpRequest,
+        ) -> crate::server::ResponseFuture {
+            match request.uri().path() {
                 "/spire.api.server.trustdomain.v1.TrustDomain/ListFederationRelationships" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::list_federation_relationships)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::list_federation_relationships(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/GetFederationRelationship" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::get_federation_relationship)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::get_federation_relationship(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchCreateFederationRelationship" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_create_federation_relationship)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_create_federation_relationship(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchUpdateFederationRelationship" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_update_federation_relationship)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_update_federation_relationship(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/BatchDeleteFederationRelationship" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::batch_delete_federation_relationship)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(
+                            T::batch_delete_federation_relationship(service, request),
+                        ),
+                    )
                 }
                 "/spire.api.server.trustdomain.v1.TrustDomain/RefreshBundle" => {
-                    crate::unary::serve!(self, req, <T as TrustDomain>::refresh_bundle)
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::refresh_bundle(service, request)),
+                    )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => crate::server::unimplemented(),
             }
         }
-    }
-    impl<T> Clone for TrustDomainServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "spire.api.server.trustdomain.v1.TrustDomain";
-    impl<T> tonic::server::NamedService for TrustDomainServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
