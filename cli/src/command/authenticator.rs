@@ -33,8 +33,8 @@ pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub enum AuthenticatorCommand {
     /// Register an authenticator for approvals, using your browser.
     #[command(after_help = "\
-An authenticator is a security key, a phone or a computer that verifies a PIN or biometrics. If approvals are on, someone
-else has to approve this.
+An authenticator is a security key, a phone or a computer that verifies a PIN or biometrics. If approvals are on,
+another operator has to approve this.
 
 If the browser runs on another machine, forward a port: `ssh -L 8400:127.0.0.1:8400 HOST`, then add --callback-port 8400.
 

@@ -142,6 +142,9 @@ fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
     };
     let known = TokenIssuer::try_from(issuer).map(|one| one.platform.describe_owner_selectors());
     let selectors = known.unwrap_or_default();
+    let next = format!(
+        "create an entry with --parent-id {parent_id}\nand one of the selectors {selectors}"
+    );
     record! {
         "name": issuer.name => column("NAME"), label("issuer");
         "platform": platform => column("PLATFORM");
@@ -150,7 +153,7 @@ fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
         "keys": if issuer.keys.is_empty() { "published" } else { "given" } => wide("KEYS");
         "parent_id": parent_id => wide("PARENT ID");
         "owner_selectors": selectors;
-        _: format!("create an entry with --parent-id {parent_id}\nand one of the selectors {selectors}") => label("next");
+        _: next => label("next");
     }
 }
 

@@ -45,9 +45,11 @@ pub fn describe(status: &wire::Status) -> Record {
         "cluster_time_ahead_ms": status.cluster_time_ahead_ms;
         "differing_members": status.differing_members;
         _: settings::config_lines(&settings) => label("settings");
-        "bundle_sequence": status.bundle_sequence => label("bundle"), text(format!("sequence {}", status.bundle_sequence));
+        "bundle_sequence": status.bundle_sequence;
+        _: format!("sequence {}", status.bundle_sequence) => label("bundle");
         "audit_size": status.audit_size;
-        "audit_root": audit_root => label("audit log"), text(format!("{} leaves, root {audit_root}", status.audit_size));
+        "audit_root": audit_root;
+        _: format!("{} leaves, root {audit_root}", status.audit_size) => label("audit log");
         "trust_domain_key_pin": pin => label("join pin");
         _: Vec::from_iter(members.clone().map(|one| member_line(one, status.leader, &commit))) => label("members");
         _: Vec::from_iter(replication) => label("replication");
