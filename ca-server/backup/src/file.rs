@@ -13,7 +13,7 @@ use mintmark_runtime::disk::Disk;
 const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// File name suffix of an incomplete backup.
-pub const PARTIAL_SUFFIX: &str = ".part";
+pub(crate) const PARTIAL_SUFFIX: &str = ".part";
 
 /// A backup file that gets its final name when it is complete.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use self::event::AuditEvent;
 use self::rule::{DetectionRule, Threshold};
 
 /// How long a rule suppresses further findings about the same party.
-pub const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
+const FINDING_COOLDOWN: Duration = Duration::from_hours(1);
 /// Maximum number of parties that one rule tracks.
 const PARTIES_MAX: usize = 50_000;
 

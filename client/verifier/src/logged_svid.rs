@@ -46,24 +46,24 @@ impl LoggedSvid {
     }
 
     /// Returns true if the leaf records any issuance at about the same time as this SVID's.
-    pub fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
+    pub(crate) fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
         leaf.action.ends_with(".issue")
             && !self.was_issued_long_before(leaf)
             && !self.was_issued_long_after(leaf)
     }
 
-    pub fn was_issued_long_before(&self, leaf: &Leaf) -> bool {
+    pub(crate) fn was_issued_long_before(&self, leaf: &Leaf) -> bool {
         Timestamp::from_unix_millis(leaf.time_ms).since(self.valid_from) > ISSUANCE_TIME_TOLERANCE
     }
 
-    pub fn was_issued_long_after(&self, leaf: &Leaf) -> bool {
+    pub(crate) fn was_issued_long_after(&self, leaf: &Leaf) -> bool {
         self.valid_from
             .since(Timestamp::from_unix_millis(leaf.time_ms))
             > ISSUANCE_TIME_TOLERANCE
     }
 
     /// Returns true if the leaf records the issuance of this SVID.
-    pub fn is_recorded_in(&self, leaf: &Leaf) -> bool {
+    pub(crate) fn is_recorded_in(&self, leaf: &Leaf) -> bool {
         let issuance = leaf.issuance.as_ref();
         leaf.decision == "accepted" && issuance.is_some_and(|it| it.svid_hash == self.svid_hash)
     }

@@ -23,7 +23,7 @@ use crate::log_source::{LogSource, missing_file_error};
 pub(crate) const MAX_CONCURRENT_FETCHES: usize = 8;
 
 /// A log as of its latest checkpoint.
-pub struct SignedLog<'a> {
+pub(crate) struct SignedLog<'a> {
     source: &'a LogSource,
     pub checkpoint: Checkpoint,
     /// The checkpoint as a signed note.
@@ -35,7 +35,7 @@ pub struct SignedLog<'a> {
 
 /// Whether to read leaves as well as their hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeafContents {
+pub(crate) enum LeafContents {
     /// Read hashes only.
     Omitted,
     /// Read the leaves that the source provides. Some may have been erased.
@@ -45,7 +45,7 @@ pub enum LeafContents {
 }
 
 /// Up to 256 consecutive leaves.
-pub struct TileLeaves<'a> {
+pub(crate) struct TileLeaves<'a> {
     pub tile_index: u64,
     /// The hash of each leaf.
     pub hashes: &'a [Hash],
@@ -70,7 +70,7 @@ pub fn tampered_log_error(description: impl Into<String>) -> Failure {
 }
 
 /// Parses a checkpoint and verifies its signature.
-pub fn verify_checkpoint(
+pub(crate) fn verify_checkpoint(
     note: &str,
     verifier: &NoteVerifier,
     log_location: &str,

@@ -425,7 +425,8 @@ pub(super) fn id_in(subject: &str) -> &str {
     subject.split_once('/').map_or(subject, |(_, id)| id)
 }
 
-pub(crate) fn has_entry(state: &State, id: &str) -> bool {
+#[must_use]
+pub fn has_entry(state: &State, id: &str) -> bool {
     EntryId::parse(id).is_ok_and(|id| state.entry(&id).is_some())
 }
 

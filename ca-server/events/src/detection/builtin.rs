@@ -9,7 +9,7 @@ use super::rule::{DetectionRule, RuleError, parse_rules};
 macro_rules! rule_files {
     ($($name:literal,)*) => {
         /// The name and contents of each rule file.
-        pub const RULE_FILES: &[(&str, &str)] = &[$((
+        pub(super) const RULE_FILES: &[(&str, &str)] = &[$((
             concat!($name, ".yaml"),
             include_str!(concat!("../../../../deploy/detections/", $name, ".yaml")),
         )),*];

@@ -1,7 +1,7 @@
 //! Replays changes to the cluster's settings, the approval rule and the site policy.
 //!
 //! What cannot be replayed is locked down for remote operators. The admin socket is exempt from approvals and the policy,
-//! so whoever runs the restore can set them again.
+//! so the operator who runs the restore can set them again.
 
 use mintmark_identity::duration::DurationText;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
