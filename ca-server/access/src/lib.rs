@@ -17,7 +17,7 @@ pub mod permit;
 pub mod proposer;
 pub mod roles;
 pub mod site_policy;
-pub mod svid_status;
+mod svid_status;
 pub mod view;
 
 use mintmark_governance::role::Permission;

@@ -173,7 +173,7 @@ fn open_record(data_key: &[u8], cluster_id: &[u8], record: &VaultRecord) -> Vec<
 }
 
 /// Returns the data key and every key in the vault, with their names.
-async fn vault_secrets(backup: &Path, identity: &age::pq::Identity) -> Vec<(String, Vec<u8>)> {
+async fn vault_secrets(backup: &Path, identity: &age::x25519::Identity) -> Vec<(String, Vec<u8>)> {
     let file = std::fs::read(backup).unwrap();
     let decryptor = age::Decryptor::new(file.as_slice()).unwrap();
     let mut plaintext = decryptor.decrypt(std::iter::once(identity as _)).unwrap();
@@ -203,7 +203,7 @@ async fn vault_secrets(backup: &Path, identity: &age::pq::Identity) -> Vec<(Stri
 
 /// A cluster that issued, renewed and made tokens: its directory, the keys that its workload had, and a
 /// join token that nobody used.
-fn history(directory: &Path, scratch: &Path, recipient: &age::pq::Recipient) -> String {
+fn history(directory: &Path, scratch: &Path, recipient: &age::x25519::Recipient) -> String {
     let dev = DevCluster::start_in(directory, &["--pq", "hybrid", "--x509-ttl", "30s"]);
     let fetch = |name: &str| {
         let folder = scratch.join(name);
@@ -233,7 +233,8 @@ async fn no_file_of_a_server_or_an_agent_holds_a_private_key_in_the_clear() {
     let temporary = tempfile::Builder::new().prefix("mm").tempdir().unwrap();
     let scratch = tempfile::tempdir().unwrap();
     let directory = temporary.path();
-    let identity = age::pq::Identity::generate();
+    #[allow(deprecated, reason = "backups are encrypted to X25519 recipients")]
+    let identity = age::x25519::Identity::generate();
     let token = history(directory, scratch.path(), &identity.to_public());
 
     let mut needles = Needles::default();

@@ -38,7 +38,7 @@ use thiserror::Error;
 pub use self::request::SigningRequest;
 
 /// Maximum length of the issuer chain, including the root.
-pub const UPSTREAM_CHAIN_MAX: usize = 4;
+const UPSTREAM_CHAIN_MAX: usize = 4;
 /// TTL of the throwaway authority that tests an upstream.
 const TRIAL_AUTHORITY_TTL: Duration = Duration::from_hours(1);
 /// How long an upstream may take to respond. Other rotation steps wait meanwhile, and a failed step is retried.

@@ -3,8 +3,8 @@
 //! Before signing, the server checks that:
 //!
 //! - the subject has not been denied, nor the authority tainted, since the commit;
-//! - it had contact with a quorum within [`QUORUM_CONTACT_AGE_MAX`];
-//! - the intent was accepted within [`ACCEPTED_INTENT_AGE_MAX`];
+//! - it had contact with a quorum within `QUORUM_CONTACT_AGE_MAX`;
+//! - the intent was accepted within `ACCEPTED_INTENT_AGE_MAX`;
 //! - its clock is close to the voters'.
 //!
 //! After signing, it verifies the SVID as a relying party would and compares it with the intent. An SVID that fails is
@@ -31,9 +31,9 @@ use super::prepared::{PreparedJwt, PreparedSvid, PreparedX509};
 use mintmark_state::State;
 
 /// Maximum time since the last contact with a quorum.
-pub const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum time between accepting an intent and signing it.
-pub const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
+const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The reason that a committed SVID was not released. Its audit event remains.
 #[derive(Debug, Clone, Error)]

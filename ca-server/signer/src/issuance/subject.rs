@@ -315,7 +315,7 @@ impl ResolvedSubject {
 
 /// Returns the TTLs from the cluster's settings.
 #[must_use]
-pub fn ttl_policy(settings: &Settings) -> TtlPolicy {
+fn ttl_policy(settings: &Settings) -> TtlPolicy {
     TtlPolicy {
         ca: Duration::from_secs(settings.ca_ttl_seconds),
         x509_svid: Duration::from_secs(settings.x509_svid_ttl_seconds),
