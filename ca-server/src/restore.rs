@@ -129,7 +129,7 @@ pub async fn restore_from_backup<R: Read>(
     let mut input = open_backup()?;
     let append = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
     content::read_backup(&mut input, Some(&pin), append).await?;
-    finish(host, files, epoch, &paths, &leaves).await
+    Box::pin(finish(host, files, epoch, &paths, &leaves)).await
 }
 
 /// Makes a surviving server the only one of its cluster. `lost_denials` lists the access that was removed after its
@@ -147,7 +147,7 @@ pub async fn restore_from_survivor(
     let epoch = begin_epoch(host, config, &files, survivor.state, keys, lost_denials, 0)?;
     let (paths, leaves) = create_stores(host, &files, &epoch)?;
     salvage::copy_leaves(&survivor.leaves, &leaves).await?;
-    finish(host, files, epoch, &paths, &leaves).await
+    Box::pin(finish(host, files, epoch, &paths, &leaves)).await
 }
 
 /// A backup of the configured trust domain. Only [`check_trust_domain`] creates one.
