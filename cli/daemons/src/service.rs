@@ -17,7 +17,6 @@ use mintmark_cli_common::record;
 use mintmark_client::connect::socket_channel;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
-use mintmark_client::shell::quote_path;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::service_manager::is_booted_with_systemd;
 use tokio::time::Instant;

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use ca_server::restore::RestoreError;
 use mintmark_backup::restore::RestoreReport;
 use mintmark_backup::restore::denials::LostDenial;
 use mintmark_cli_common::context::Context;
@@ -47,6 +46,6 @@ pub fn with_remaining_steps(result: Record, manual: &[LostDenial], next: &str) -
     result.and(record! { _: next => label("next") })
 }
 
-pub fn restore_failure(error: &RestoreError) -> Failure {
+pub fn restore_failure(error: &dyn std::error::Error) -> Failure {
     Failure::new("MM-3555", Exit::Failure, "the cluster is not restored").with_cause(error)
 }
