@@ -203,7 +203,7 @@ async fn vault_secrets(backup: &Path, identity: &age::x25519::Identity) -> Vec<(
 
 /// A cluster that issued, renewed and made tokens: its directory, the keys that its workload had, and a
 /// join token that nobody used.
-fn history(directory: &Path, scratch: &Path, recipient: &age::x25519::Recipient) -> String {
+fn history(directory: &Path, scratch: &Path, recipient: &str) -> String {
     let dev = DevCluster::start_in(directory, &["--pq", "hybrid", "--x509-ttl", "30s"]);
     let fetch = |name: &str| {
         let folder = scratch.join(name);
@@ -216,13 +216,13 @@ fn history(directory: &Path, scratch: &Path, recipient: &age::x25519::Recipient)
     });
     dev.json(&["jwt", "fetch", "--audience", "reports"]);
     let token = dev.json(&["token", "generate"]);
-    let (backup, recipient) = (scratch.join(BACKUP), recipient.to_string());
+    let backup = scratch.join(BACKUP);
     dev.json(&[
         "backup",
         "create",
         backup.to_str().unwrap(),
         "--recipient",
-        &recipient,
+        recipient,
     ]);
     assert!(dev.stop().success());
     token["token"].as_str().unwrap().to_owned()
@@ -235,7 +235,7 @@ async fn no_file_of_a_server_or_an_agent_holds_a_private_key_in_the_clear() {
     let directory = temporary.path();
     #[allow(deprecated, reason = "backups are encrypted to X25519 recipients")]
     let identity = age::x25519::Identity::generate();
-    let token = history(directory, scratch.path(), &identity.to_public());
+    let token = history(directory, scratch.path(), &identity.to_public().to_string());
 
     let mut needles = Needles::default();
     let mut names = BTreeSet::new();
