@@ -18,10 +18,9 @@ use crate::daemon::Daemon;
 use crate::delay_proxy::{self, Link};
 use crate::metrics::{self, Metrics};
 use crate::node_ca::{AGENT_PATH_TEMPLATE, NodeCa};
-use crate::spire;
 use crate::wait::wait_for;
+use crate::{TRUST_DOMAIN, spire};
 
-pub const TRUST_DOMAIN: &str = "example.org";
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 pub struct Server {

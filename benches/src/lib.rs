@@ -36,3 +36,5 @@ pub mod sample_log;
 pub mod spire;
 pub mod table;
 pub mod wait;
+
+pub const TRUST_DOMAIN: &str = "example.org";

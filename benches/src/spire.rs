@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::cluster::TRUST_DOMAIN;
+use crate::TRUST_DOMAIN;
 use crate::node_ca::AGENT_PATH_TEMPLATE;
 
 /// Whether this is SPIRE's server, going by the file name.

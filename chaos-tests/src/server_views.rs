@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use ca_server::cluster::reconcile::VOTERS_MAX;
-use mintmark_consensus::{RaftRole, RaftStatus};
+use mintmark_consensus::{Consensus, RaftRole, RaftStatus};
+use mintmark_proto::header::VOTERS_MAX;
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Authority, AuthorityState};
 use mintmark_state::StatePosition;
 
@@ -90,10 +90,10 @@ impl ServerViews {
         let mut told = Vec::new();
         self.changed.clear();
         self.servers.retain(|name, _| running.contains_key(name));
-        for (name, services) in running {
+        for (name, consensus) in running {
             let life = world.machines[name].start_count();
-            let position = *services.consensus.watch_position().borrow();
-            let status = services.consensus.watch_status();
+            let position = *consensus.watch_position().borrow();
+            let status = consensus.watch_status();
             let known = self.servers.get(name);
             let same = known.is_some_and(|known| {
                 let status = status.borrow();
@@ -102,7 +102,7 @@ impl ServerViews {
             if same {
                 continue;
             }
-            let view = view(services, life, position, status.borrow().clone());
+            let view = view(consensus, life, position, status.borrow().clone());
             let part = |view: &ServerView| (view.status.role, view.status.term, view.status.leader);
             if known.is_none_or(|known| part(known) != part(&view)) {
                 let (role, term, leader) = part(&view);
@@ -176,17 +176,17 @@ impl ServerViews {
 }
 
 fn view(
-    services: &ca_server::server_context::ServerContext,
+    consensus: &Consensus,
     life: u64,
     position: StatePosition,
     status: RaftStatus,
 ) -> ServerView {
-    services.consensus.read(|state| ServerView {
+    consensus.read(|state| ServerView {
         life,
-        node_id: services.consensus.node_id(),
+        node_id: consensus.node_id(),
         status,
         position,
-        snapshots_installed: services.consensus.snapshots_installed(),
+        snapshots_installed: consensus.snapshots_installed(),
         audit_size: state.audit_size(),
         audit_root: state.audit_root().to_vec(),
         checkpoint: state

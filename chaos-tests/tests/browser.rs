@@ -103,7 +103,7 @@ fn every_answer_of_the_ui_fits_a_phone_and_a_desk_in_light_and_dark() {
             "identities?text=shop".to_owned(),
             "/shop/orders",
         ),
-        ("identity", format!("identity?id={web}"), "valid now"),
+        ("identity", format!("identity?id={web}"), "valid SVID"),
         (
             "why",
             "why?subject=shop%2Fweb-7d9f".to_owned(),

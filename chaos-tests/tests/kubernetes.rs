@@ -114,7 +114,7 @@ async fn an_agent_joins_with_the_token_of_its_pod_and_comes_back_after_an_evicti
     let id = agent.agent_id().unwrap();
     assert_eq!(id.as_str(), AGENT);
 
-    let consensus = server.context().consensus.clone();
+    let consensus = server.consensus().clone();
     let mut applied = consensus.watch_position();
     let is_there = |id: &SpiffeId| consensus.read(|state| state.agent_record(id).is_some());
     let evicted = DeleteAgentRequest {

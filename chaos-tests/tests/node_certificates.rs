@@ -64,7 +64,7 @@ async fn an_agent_joins_with_a_certificate_while_its_authority_is_listed() {
         id: Some((&id).into()),
     };
     operator.delete_agent(evicted).await.unwrap();
-    let consensus = server.context().consensus.clone();
+    let consensus = server.consensus().clone();
     let is_there = || consensus.read(|state| state.agent_record(&id).is_some());
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(!is_there());

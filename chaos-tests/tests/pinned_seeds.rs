@@ -103,7 +103,7 @@ const A_DEAD_SERVER_PUT_OFF_ANOTHER_BAN: u64 = 362;
 const AN_UNKNOWN_AUTHORITY_WAS_THE_ENTRYS_FAULT: [u64; 2] = [2618, 7865];
 
 /// Seeds 8876 and 9056: an authority had just replaced a revoked one, and a server whose clock was behind wanted an SVID to be
-/// valid before it. The agent took the refusal for final. Now the SVID begins with its authority (`ca_server::issuance`).
+/// valid before it. The agent took the refusal for final. Now the SVID begins with its authority (`mintmark_signer::issuance`).
 const A_CLOCK_BEHIND_COULD_NOT_USE_A_NEW_AUTHORITY: [u64; 2] = [8876, 9056];
 
 /// Seed 13028: a leader lost power after it had sent an entry, and before its own disk had it. It came back leading the same term,

@@ -27,7 +27,7 @@ use chaos_tests::real_processes::spire::{
 use chaos_tests::real_processes::wait;
 use mintmark_identity::pem;
 use mintmark_workload_api::source::Settings;
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -63,7 +63,7 @@ async fn workload(socket: &Path) -> X509Source {
 }
 
 async fn greet(client: &X509Source, address: SocketAddr) -> Result<(), String> {
-    let peers = Peers::only(id("orders").parse().unwrap());
+    let peers = AllowedPeers::only(id("orders").parse().unwrap());
     let connected = client.mutual_tls(peers).connect(address).await;
     let mut connection = connected.map_err(|error| format!("{error:?}"))?;
     let mut answer = String::new();
@@ -81,7 +81,7 @@ impl WorkloadTraffic {
             failures: Arc::default(),
             stopped: Arc::default(),
         };
-        let peers = Peers::only(id("web").parse().unwrap());
+        let peers = AllowedPeers::only(id("web").parse().unwrap());
         let mut clients = traffic
             .server
             .mutual_tls(peers)
@@ -345,7 +345,7 @@ async fn spires_agents_attest_to_our_server_with_certificates() {
         });
         let id = format!("spiffe://example.org/spire/agent/x509pop/{name}");
         let id = id.parse().unwrap();
-        let consensus = &server.context().consensus;
+        let consensus = server.consensus();
         assert!(
             consensus.read(|state| state.agent_record(&id).is_some()),
             "{id}"

@@ -126,7 +126,7 @@ async fn start_server(folder: &Path, kubeconfig: &Path) -> RunningServer {
 
 /// Waits until there are so many, and tells each time how many there are.
 async fn wait_for_entries(server: &RunningServer, count: usize, tell: impl Fn(usize)) {
-    let consensus = &server.context().consensus;
+    let consensus = server.consensus();
     let mut applied = consensus.watch_position();
     loop {
         let present = consensus.read(State::entry_count);

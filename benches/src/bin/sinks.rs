@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use benches::sample_log;
 use benches::table::print_row;
-use mintmark_audit::document::LeafDocument;
 use mintmark_audit::sink::endpoint::WebEndpoint;
 use mintmark_audit::sink::file::FileSink;
 use mintmark_audit::sink::http::{BodyFormat, HttpReceiver};
@@ -28,6 +27,7 @@ use mintmark_audit::sink::remote::{RecordReceiver, RemoteSink};
 use mintmark_audit::sink::syslog::SyslogReceiver;
 use mintmark_audit::sink::view::SinkRecordFormatter;
 use mintmark_audit::sink::{AuditSink, BATCH_LEAVES_MAX, SinkLeaf, SinkMetrics};
+use mintmark_events::document::LeafDocument;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::{Address, BoxStream};
 use mintmark_runtime::tls;

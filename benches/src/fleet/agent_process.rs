@@ -12,8 +12,9 @@ use mintmark_workload_api::endpoint::Endpoint;
 use tokio::sync::watch;
 
 use super::agent_view::{AgentHandle, AgentView};
+use crate::TRUST_DOMAIN;
 use crate::admin::{entry, join_token_agent_id};
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::cluster::Cluster;
 use crate::daemon::Daemon;
 
 pub struct AgentProcess {

@@ -16,9 +16,10 @@ use super::open_loop::open_loop;
 use super::polling_agent::{POLL_INTERVAL, PollingAgent};
 use super::settings::Settings;
 use super::usage::{Sample, Usage};
+use crate::TRUST_DOMAIN;
 use crate::admin::{entry, join_token_agent_id};
 use crate::agent_session::Evidence;
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::cluster::Cluster;
 use crate::node_network::NodeNetwork;
 
 /// Entries that belong to each node alone. Agents hold their SVIDs even without a workload.

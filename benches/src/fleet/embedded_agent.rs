@@ -25,8 +25,8 @@ use tokio::sync::watch;
 
 use super::agent_view::AgentView;
 use super::latencies::SharedLatencies;
+use crate::TRUST_DOMAIN;
 use crate::agent_session::Evidence;
-use crate::cluster::TRUST_DOMAIN;
 use crate::node_network::NodeNetwork;
 
 /// Renewals are not tracked on agents with more SVIDs, because each change would cost the generator a scan.

@@ -62,10 +62,8 @@ impl Invariant for EqualPositionEqualState {
 
     fn at_end(&mut self, input: InvariantInput<'_>) -> Result<(), String> {
         let mut states: BTreeMap<StatePosition, (Vec<u8>, &String)> = BTreeMap::new();
-        for (name, services) in &input.world.servers {
-            let (position, state) = services
-                .consensus
-                .read(|state| (state.position(), state.encode()));
+        for (name, consensus) in &input.world.servers {
+            let (position, state) = consensus.read(|state| (state.position(), state.encode()));
             let (first, whose) = states
                 .entry(position)
                 .or_insert_with(|| (state.clone(), name));

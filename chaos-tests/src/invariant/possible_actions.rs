@@ -49,7 +49,7 @@ impl StateSamples {
         servers.find_map(|server| {
             let has_rule = |state: &State| state.approval_rule().is_some();
             let copy = |state: &State| has_rule(state).then(|| state.clone());
-            server.consensus.read(copy)
+            server.read(copy)
         })
     }
 }

@@ -10,9 +10,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ca_server::restore::log_copy::read_log_copy;
-use ca_server::restore::replay::Replay;
-use mintmark_audit::document::LeafDocument;
+use mintmark_backup::restore::log_copy::read_log_copy;
+use mintmark_backup::restore::replay::Replay;
+use mintmark_events::document::LeafDocument;
 use mintmark_state::State;
 use mintmark_state::testing::next_epoch;
 
@@ -44,7 +44,7 @@ impl RestoresGrantNothing {
         let known = self.backups.last().map_or(0, State::audit_size);
         let copy = |state: &State| (state.audit_size() > known).then(|| state.clone());
         let mut servers = input.world.servers.values();
-        let state = servers.find_map(|server| server.consensus.read(copy));
+        let state = servers.find_map(|server| server.read(copy));
         self.backups.extend(state);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ca_server::api::consistency::CONSISTENCY_HEADER;
+use mintmark_proto::header::CONSISTENCY_HEADER;
 use mintmark_proto::spire::entry::GetEntryRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use mintmark_workload_api::source::Settings;
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::dev::DevCluster;
@@ -296,7 +296,7 @@ impl GuideFollower {
             .spiffe_id()
             .trust_domain()
             .clone();
-        let everybody = || Peers::members_of(domain.clone());
+        let everybody = || AllowedPeers::members_of(domain.clone());
 
         let as_client = named(&source, "web").await.mutual_tls(everybody());
         // Some servers end the handshake, others what follows it.

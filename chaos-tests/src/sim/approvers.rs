@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use ca_server::server_context::ServerContext;
 use mintmark_consensus::Consensus;
 use mintmark_governance::approval::sign_approval;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey, spki_sha256};
@@ -74,7 +73,7 @@ pub fn make_keys() -> Vec<(u8, SigningKey)> {
 pub async fn act_at_random(
     world: SharedWorld,
     name: String,
-    server: ServerContext,
+    consensus: Consensus,
     shape: RunParameters,
 ) {
     let number: u64 = name.bytes().map(u64::from).sum();
@@ -84,10 +83,10 @@ pub async fn act_at_random(
     for _ in 0..actions {
         tokio::time::sleep(Duration::from_millis(draws.gen_range(GAP_MS))).await;
         let is_governed = |state: &State| state.governance_enabled_at().is_some();
-        if server.consensus.read(is_governed) {
-            let (actor, body) = next_command(&world, &server.consensus, &mut draws);
+        if consensus.read(is_governed) {
+            let (actor, body) = next_command(&world, &consensus, &mut draws);
             // What came of it, the log tells.
-            let _ = server.consensus.propose(body, actor, None).await;
+            let _ = consensus.propose(body, actor, None).await;
         }
     }
     std::future::pending().await

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca_server::api::IDEMPOTENCY_HEADER;
-use ca_server::api::consistency::CONSISTENCY_HEADER;
+use mintmark_proto::header::CONSISTENCY_HEADER;
+use mintmark_proto::header::IDEMPOTENCY_HEADER;
 use mintmark_proto::mintmark::audit::v1::TailRequest;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;

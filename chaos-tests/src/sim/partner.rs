@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca_server::federation::fetch::BundleFetcher;
-use ca_server::federation::refresh::is_trust_problem;
-use ca_server::federation::settings::FetchSettings;
+use mintmark_federation::fetch::BundleFetcher;
+use mintmark_federation::settings::FetchSettings;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::federation::{
     BundleEndpoint, EndpointProfile, EndpointUrl, next_fetch_delay,
 };
+use mintmark_identity::partner_bundle::is_trust_problem;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_runtime::error_text::describe_with_causes;
 

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca_server::code;
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -17,6 +16,7 @@ use mintmark_identity::svid::x509::verify::VerificationPolicy;
 use mintmark_identity::tls::{
     Authorizer, BundleTrustPolicy, mtls_client_config, tls_client_config,
 };
+use mintmark_proto::code;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::audit::v1::{TailRequest, TailResponse};
 use mintmark_proto::mintmark::signin::v1::SignInByKeyRequest;
@@ -247,7 +247,7 @@ impl Person {
         let known = {
             let inner = world.lock();
             let mut servers = inner.servers.values();
-            servers.find_map(|parts| parts.consensus.read(|state| state.trust_bundle()))
+            servers.find_map(|server| server.read(|state| state.trust_bundle()))
         };
         let bundle = known.ok_or_else(|| Status::unavailable("no server runs"))?;
         let server_id = SpiffeId::server_id(&bundle.trust_domain);

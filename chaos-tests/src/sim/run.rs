@@ -663,9 +663,9 @@ impl<'p> Simulation<'p> {
         let outdated: Vec<(String, Vec<u8>)> = {
             let mut inner = self.world.lock();
             let servers = inner.servers.values();
-            let newest = servers.max_by_key(|parts| parts.consensus.read(State::last_command_time));
-            let found = newest.map(|parts| {
-                parts.consensus.read(|state| {
+            let newest = servers.max_by_key(|server| server.read(State::last_command_time));
+            let found = newest.map(|server| {
+                server.read(|state| {
                     let agents = state.agents_with_outdated_pin();
                     let ids: Vec<String> = agents.map(|node| node.agent_id.clone()).collect();
                     let key = state.trust_domain_key();

@@ -7,7 +7,7 @@
 
 use ca_server::Server;
 use ca_server::config::{RawConfig, RawJoin, RawListen, RawRaft, RawSettings, RawSinkFile, RawTtl};
-use ca_server::federation::settings::RawFederation;
+use mintmark_federation::settings::RawFederation;
 use mintmark_runtime::error_text::describe_with_causes;
 
 use super::approvers;
@@ -60,13 +60,13 @@ pub async fn run_server(world: SharedWorld, name: String, shape: RunParameters) 
     world
         .lock()
         .servers
-        .insert(name.clone(), server.context().clone());
+        .insert(name.clone(), server.consensus().clone());
     let operator =
         operator::take_orders(world.clone(), name.clone(), server.admin_socket().clone());
     let people = Box::pin(approvers::act_at_random(
         world.clone(),
         name.clone(),
-        server.context().clone(),
+        server.consensus().clone(),
         shape,
     ));
     let error = tokio::select! {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use ca_server::server_context::ServerContext;
+use mintmark_consensus::Consensus;
 use mintmark_identity::key_manager::SigningKey;
 use node_agent::cache::cache_file::SavedCachePosition;
 use node_agent::cache::state::AgentState;
@@ -36,7 +36,7 @@ pub struct WorldState {
     /// All machines, by name.
     pub machines: BTreeMap<String, SimMachine>,
     /// Servers that run, by machine.
-    pub servers: BTreeMap<String, ServerContext>,
+    pub servers: BTreeMap<String, Consensus>,
     /// Agents that run, by machine: what they serve from.
     pub agents: BTreeMap<String, watch::Receiver<Arc<AgentState>>>,
     /// What the latest agent of each machine has on disk of that.

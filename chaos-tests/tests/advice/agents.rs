@@ -113,7 +113,7 @@ fn agents_return_and_new_ones_attest_when_the_server_that_is_named_runs_again() 
 
     let _agent = new.starts(&new.is_told("running", "critical"));
     let advice = new.is_told("svid", "critical");
-    assert!(advice.starts_with("correct what else"), "{advice}");
+    assert!(advice.starts_with("fix the other findings"), "{advice}");
     new.is_told("connected", "warning");
     let advice = old.is_told("connected", "warning");
     assert_eq!(commands(&advice), ["mintmark doctor"]);

@@ -31,7 +31,7 @@ fn a_sealed_server_signs_again_with_its_key_and_a_tainted_authority_goes() {
     let list = next_commands(&server, &revoke, "MM-1216").remove(0);
     assert!(server.runs(&list).contains("active"));
     let advice = server.is_told("authorities", "critical");
-    assert!(advice.starts_with("correct what else"), "{advice}");
+    assert!(advice.starts_with("fix the other findings"), "{advice}");
 
     std::fs::rename(folder.join("kek"), &key).unwrap();
     server.is_rid_of("vault");

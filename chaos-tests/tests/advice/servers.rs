@@ -56,7 +56,7 @@ fn a_lone_server_gets_a_back_up_and_two_more_servers() {
     );
     let advice = second.is_told("backup-failed", "warning");
     assert!(
-        advice.starts_with("let the server write to that folder"),
+        advice.starts_with("make that directory writable"),
         "{advice}"
     );
     std::fs::remove_file(&folder).unwrap();

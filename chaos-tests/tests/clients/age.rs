@@ -3,9 +3,9 @@
 use std::io::Read as _;
 use std::process::{Command, Output};
 
-use ca_server::backup::age::{AgeIdentity, Decryptor};
 use chaos_tests::real_processes::binary;
 use chaos_tests::real_processes::dev::DevCluster;
+use mintmark_backup::age::{AgeIdentity, Decryptor};
 
 fn run(program: &str, arguments: &[&str]) -> Output {
     let output = Command::new(program).args(arguments).output();

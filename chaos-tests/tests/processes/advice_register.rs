@@ -20,12 +20,18 @@ fn quoted(text: &str) -> Option<&str> {
     text.trim_start().strip_prefix('"')?.split('"').next()
 }
 
+/// The start of the paths of the sources that define the findings of `mintmark doctor`.
+const CHECKS: [&str; 2] = ["cli/doctor/src", "cli/daemons/src/checks"];
+
 /// The identifiers of findings, as the sources name them: as the first argument, or before a severity.
 fn findings(sources: &[(PathBuf, String)]) -> BTreeSet<String> {
     let mut found = BTreeSet::<&str>::new();
     for (path, text) in sources {
         let text = text.split("#[cfg(test)]").next().unwrap();
-        if path.starts_with("cli/src/checklist") || path.ends_with("cli/src/checklist.rs") {
+        if CHECKS
+            .iter()
+            .any(|checks| path.to_string_lossy().starts_with(checks))
+        {
             for (at, call) in ["Finding::new(", "Finding::ok("]
                 .iter()
                 .flat_map(|call| text.match_indices(call))

@@ -16,7 +16,7 @@ use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::testing::SocketNetwork;
 use mintmark_workload_api::broker::{Broker, WorkloadReference};
 use mintmark_workload_api::source::{Event, Settings};
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use spiffe::broker_api::SecurityHeader;
 use spiffe::broker_api::pb::spiffe::broker::{
     SubscribeToX509svidRequest, WorkloadPidReference, api_client::ApiClient,
@@ -88,7 +88,7 @@ async fn a_broker_that_has_no_entry_is_found_and_serves_its_workloads_once_it_ha
     let own = X509Source::start(settings).await.unwrap();
     let own = own.with_hint("broker").await.unwrap();
     let agents = cluster.agents().into_iter().map(|id| id.parse().unwrap());
-    let agents = Peers::any_of(agents);
+    let agents = AllowedPeers::any_of(agents);
     let address = format!("unix://{}", socket.display());
     let broker = Broker::new(own.clone(), agents.clone(), Some(&address)).unwrap();
     let reference = WorkloadReference::process(sleeper.0.id()).unwrap();

@@ -1,4 +1,4 @@
-//! `docs/configuration.md` names every key that the daemons know, no other, and true defaults.
+//! The pages in `docs/configuration/` name every key that the daemons know, no other, and true defaults.
 //!
 //! The keys are asked of the parsers themselves: a key that does not exist is refused with those that do.
 
@@ -63,17 +63,16 @@ fn keys<T: DeserializeOwned>() -> BTreeSet<String> {
 }
 
 /// The documented keys of a daemon, each with its default where one is written as a value.
-fn documented(heading: &str) -> BTreeMap<String, Option<String>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration.md");
-    let page = std::fs::read_to_string(path).unwrap();
-    let (_, section) = page.split_once(&format!("\n## {heading}\n")).unwrap();
-    let section = section.split("\n## ").next().unwrap();
+fn documented(daemon: &str) -> BTreeMap<String, Option<String>> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/configuration");
+    let page = std::fs::read_to_string(path.join(format!("{daemon}.md"))).unwrap();
     let mut found = BTreeMap::new();
-    for line in section.lines() {
+    let tables = page
+        .split("\n\n")
+        .filter(|block| block.starts_with("| Key |"));
+    for line in tables.flat_map(str::lines) {
         let cells: Vec<&str> = line.split(" | ").collect();
-        // Flags have tables too.
-        let first = cells[0].strip_prefix("| `");
-        let Some(first) = first.filter(|first| !first.starts_with("--")) else {
+        let Some(first) = cells[0].strip_prefix("| `") else {
             continue;
         };
         let names = names(&format!("`{first}"));
@@ -163,7 +162,7 @@ fn server(text: &str) -> String {
 
 #[test]
 fn every_key_of_the_server_is_documented_with_its_default() {
-    let documented = documented("Server");
+    let documented = documented("server");
     let valid_keys = keys::<ca_server::config::RawConfig>();
     assert!(valid_keys.contains("audit.file.path"), "{valid_keys:?}");
     assert_eq!(
@@ -188,7 +187,7 @@ fn agent(text: &str) -> String {
 
 #[test]
 fn every_key_of_the_agent_is_documented_with_its_default() {
-    let documented = documented("Agent");
+    let documented = documented("agent");
     let valid_keys = keys::<node_agent::config::RawConfig>();
     assert!(valid_keys.contains("limits.x509_svids"), "{valid_keys:?}");
     assert_eq!(

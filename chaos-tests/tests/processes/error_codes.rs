@@ -71,7 +71,7 @@ const NOT_PRODUCED: [(&str, &str); 14] = [
 /// Sources whose tests make codes up: this one, the text of failures as such, and a stand-in for servers.
 const MADE_UP: [&str; 3] = [
     "chaos-tests/tests/processes/error_codes.rs",
-    "cli/src/failure.rs",
+    "client/src/failure.rs",
     "node-agent/tests/agent/fake_server.rs",
 ];
 
@@ -92,10 +92,11 @@ pub fn rows() -> Vec<(String, String)> {
 
 /// Every Rust source of the members, with its path below the root.
 pub fn sources() -> Vec<(PathBuf, String)> {
-    let mut folders: Vec<PathBuf> = std::fs::read_dir(root())
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.join("Cargo.toml").is_file())
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let manifest: toml::Table = manifest.parse().unwrap();
+    let members = manifest["workspace"]["members"].as_array().unwrap().iter();
+    let mut folders: Vec<PathBuf> = members
+        .map(|member| root().join(member.as_str().unwrap()))
         .flat_map(|member| [member.join("src"), member.join("tests")])
         .filter(|folder| folder.is_dir())
         .collect();
@@ -129,13 +130,13 @@ pub fn test_part<'s>(path: &Path, text: &'s str) -> &'s str {
 }
 
 /// `code::NAME` of a daemon's crate, and what it is.
-fn constants(sources: &[(PathBuf, String)]) -> BTreeMap<(String, String), String> {
+fn constants(sources: &[(PathBuf, String)]) -> BTreeMap<(&'static str, String), String> {
     let mut found = BTreeMap::new();
     for (path, text) in sources {
         if !path.ends_with("src/code.rs") {
             continue;
         }
-        let of = crate_of(path);
+        let of = daemon_of(path);
         for line in text.lines() {
             let defined = line
                 .trim()
@@ -146,16 +147,20 @@ fn constants(sources: &[(PathBuf, String)]) -> BTreeMap<(String, String), String
             };
             if let Ok(number) = number.parse::<u16>() {
                 let code = format!("MM-{number:04}");
-                found.insert((of.clone(), name.to_owned()), code);
+                found.insert((of, name.to_owned()), code);
             }
         }
     }
     found
 }
 
-fn crate_of(path: &Path) -> String {
-    let first = path.components().next().unwrap();
-    first.as_os_str().to_string_lossy().into_owned()
+/// Whose codes `code::` names in this source. The server's codes are in `mintmark-proto`, for all other crates.
+fn daemon_of(path: &Path) -> &'static str {
+    if path.starts_with("node-agent") {
+        "agent"
+    } else {
+        "server"
+    }
 }
 
 /// The codes that the tests of all sources name.
@@ -175,7 +180,7 @@ fn produced(sources: &[(PathBuf, String)]) -> BTreeSet<String> {
                     .chars()
                     .take_while(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || *c == '_')
                     .collect();
-                found.extend(constants.get(&(crate_of(path), name)).cloned());
+                found.extend(constants.get(&(daemon_of(path), name)).cloned());
             }
         }
     }
@@ -210,7 +215,7 @@ fn every_code_is_produced_by_a_test_or_says_why_it_is_not() {
 fn exits(sources: &[(PathBuf, String)]) -> BTreeMap<String, u8> {
     let (_, text) = sources
         .iter()
-        .find(|(path, _)| path.ends_with("cli/src/failure.rs"))
+        .find(|(path, _)| path.ends_with("client/src/failure.rs"))
         .unwrap();
     let number = |line: &str| {
         let (name, number) = line.trim().strip_suffix(',')?.split_once(" = ")?;
@@ -227,7 +232,10 @@ fn the_command_line_exits_with_the_documented_codes() {
     let rows: BTreeMap<String, String> = rows().into_iter().collect();
     let mut compared = BTreeSet::new();
     for (path, text) in &sources {
-        if !path.starts_with("cli/src") {
+        let is_client = ["cli", "client", "witness"]
+            .iter()
+            .any(|top| path.starts_with(top));
+        if !is_client || path.starts_with("cli/tests") {
             continue;
         }
         let program = text.split("#[cfg(test)]").next().unwrap_or_default();

@@ -15,7 +15,7 @@ use std::time::Duration;
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::{binary, wait};
 use mintmark_workload_api::source::Settings;
-use mintmark_workload_api::{Peers, X509Source};
+use mintmark_workload_api::{AllowedPeers, X509Source};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub async fn workload(dev: &DevCluster, name: &str) -> X509Source {
 
 /// Whether `client` gets an answer from the server at this address.
 pub async fn is_served(client: &X509Source, server: &str, address: SocketAddr) -> bool {
-    let peers = Peers::only(server.parse().unwrap());
+    let peers = AllowedPeers::only(server.parse().unwrap());
     let Ok(mut connection) = client.mutual_tls(peers).connect(address).await else {
         return false;
     };
@@ -67,7 +67,7 @@ async fn workloads_of_two_trust_domains_talk_until_an_operator_ends_it() {
     let server = workload(&ours, "federated").await;
     let client = workload(&partner, "federated").await;
 
-    let clients = server.mutual_tls(Peers::only(orders.parse().unwrap()));
+    let clients = server.mutual_tls(AllowedPeers::only(orders.parse().unwrap()));
     let mut clients = clients.listen("127.0.0.1:0").await.unwrap();
     let address = clients.local_addr();
     tokio::spawn(async move {

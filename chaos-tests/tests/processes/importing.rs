@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use chaos_tests::real_processes::cluster::current_uid;
 use chaos_tests::real_processes::dev::DevCluster;
-use mintmark_workload_api::Peers;
+use mintmark_workload_api::AllowedPeers;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
@@ -63,7 +63,7 @@ async fn a_cluster_takes_over_what_a_spire_server_has_and_workloads_of_both_talk
 
     // One workload has moved, the other has not.
     let (server, client) = (workload(&new, "moved").await, workload(&old, "moved").await);
-    let peers = Peers::only(web.parse().unwrap());
+    let peers = AllowedPeers::only(web.parse().unwrap());
     let mut clients = server
         .mutual_tls(peers)
         .listen("127.0.0.1:0")

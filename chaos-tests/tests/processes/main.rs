@@ -7,6 +7,7 @@ mod brokers;
 mod cli_errors;
 mod configuration;
 mod daemons;
+mod dependencies;
 mod distance;
 mod error_codes;
 mod failover;

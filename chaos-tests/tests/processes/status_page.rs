@@ -109,15 +109,15 @@ fn time_until_gone() -> Duration {
         members.iter().filter(|one| one["silent"] == true).count()
     };
     wait::wait_until("all servers answer", PATIENCE, || {
-        (silent() == 0 && !page(http).contains(">gone<")).then_some(())
+        (silent() == 0 && !page(http).contains(">unreachable<")).then_some(())
     });
     let killed = Instant::now();
     send_signal(u32::try_from(servers[2].pid).unwrap(), "KILL");
     wait::wait_until("the page says so", PATIENCE, || {
-        page(http).contains(">gone<").then_some(())
+        page(http).contains(">unreachable<").then_some(())
     });
     let took = killed.elapsed();
     assert_eq!(silent(), 1, "the status says the same");
-    assert!(page(http).contains("server-3 does not answer"));
+    assert!(page(http).contains("server-3 is unreachable"));
     took
 }

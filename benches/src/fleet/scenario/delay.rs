@@ -8,7 +8,8 @@ use anyhow::Result;
 use tokio::sync::watch;
 
 use super::rotation;
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::TRUST_DOMAIN;
+use crate::cluster::Cluster;
 use crate::delay_proxy::Link;
 use crate::fleet::agents::Fleet;
 use crate::fleet::open_loop::{arrivals, open_loop};

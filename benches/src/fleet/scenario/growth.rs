@@ -9,8 +9,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::shared_entries;
+use crate::TRUST_DOMAIN;
 use crate::admin::entry;
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::cluster::Cluster;
 use crate::fleet::agents::{Fleet, OWN_ENTRIES};
 use crate::fleet::report::{Report, Row};
 use crate::fleet::settings::{Scenario, Settings};

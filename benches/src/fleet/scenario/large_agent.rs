@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 
 use super::new_entry;
+use crate::TRUST_DOMAIN;
 use crate::admin::entry;
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::cluster::Cluster;
 use crate::fleet::agent_process::{AgentProcess, workload_selector};
 use crate::fleet::agents::Fleet;
 use crate::fleet::report::{Report, Row};

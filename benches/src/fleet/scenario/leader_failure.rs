@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::task::JoinSet;
 
 use super::reconnect::wait_until_connected;
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::TRUST_DOMAIN;
+use crate::cluster::Cluster;
 use crate::fleet::agents::Fleet;
 use crate::fleet::latencies::Latencies;
 use crate::fleet::report::{Report, Row};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use tokio::sync::mpsc;
 
+use crate::TRUST_DOMAIN;
 use crate::admin::{Admin, entry};
-use crate::cluster::TRUST_DOMAIN;
 use crate::fleet::agent_process::workload_selector;
 use crate::fleet::agent_view::AgentHandle;
 use crate::fleet::agents::Fleet;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Result;
 use mintmark_proto::spire::types::Entry;
 
+use crate::TRUST_DOMAIN;
 use crate::admin::entry;
-use crate::cluster::TRUST_DOMAIN;
 use crate::fleet::agents::Fleet;
 use crate::fleet::report::{Report, Row};
 use crate::fleet::settings::Scenario;

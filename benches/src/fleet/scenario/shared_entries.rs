@@ -6,8 +6,9 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::idle;
+use crate::TRUST_DOMAIN;
 use crate::admin::{Admin, entry};
-use crate::cluster::{Cluster, TRUST_DOMAIN};
+use crate::cluster::Cluster;
 use crate::fleet::agents::{ALL_NODES, Fleet, OWN_ENTRIES};
 use crate::fleet::report::{Report, Row};
 use crate::fleet::settings::{Scenario, Settings};

@@ -76,9 +76,7 @@ impl Simulation<'_> {
     fn is_held(&self) -> Option<String> {
         let inner = self.world.lock();
         inner.servers.iter().find_map(|(name, server)| {
-            let hold = server
-                .consensus
-                .read(|state| state.issuance_hold().cloned())?;
+            let hold = server.read(|state| state.issuance_hold().cloned())?;
             Some(format!(
                 "{name} issues nothing because of {}",
                 hold.agent_id

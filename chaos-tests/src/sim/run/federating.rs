@@ -97,6 +97,6 @@ impl Simulation<'_> {
     fn read_furthest<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
         let views = self.views.servers().iter();
         let (name, _) = views.max_by_key(|(_, view)| view.position)?;
-        Some(self.world.lock().servers.get(name)?.consensus.read(read))
+        Some(self.world.lock().servers.get(name)?.read(read))
     }
 }

@@ -40,7 +40,7 @@ impl Simulation<'_> {
             let id = SpiffeId::parse(agent).map_err(|error| error.to_string())?;
             let selector = Selector::new("unix", format!("uid:{uid}"));
             let user_has = Selectors::from([selector.map_err(|error| error.to_string())?]);
-            let (is_banned, is_deaf, registered) = server.consensus.read(|state| {
+            let (is_banned, is_deaf, registered) = server.read(|state| {
                 let node = state.agent_record(&id).filter(|node| node.banned);
                 let is_banned = node.is_some();
                 // Nobody gives it the pin of a new trust-domain key, so it believes no server any more, and does not hear of

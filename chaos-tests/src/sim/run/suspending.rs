@@ -76,7 +76,7 @@ impl Simulation<'_> {
         let id = inner.api_keys.get(who).map(|(id, _)| id.clone());
         let mut servers = inner.servers.values();
         servers.any(|server| {
-            server.consensus.read(|state| {
+            server.read(|state| {
                 let mut operators = state.operators();
                 operators.any(|one| Some(one.id.to_string()) == id && one.suspended)
             })

@@ -28,7 +28,7 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
         ("", "What do you want to know?"),
         ("expiring", "/hostile-0"),
         ("identities?text=HOSTILE-1", "/hostile-1"),
-        (process.as_str(), "What it gets"),
+        (process.as_str(), "Matching identities"),
         ("why?subject=shop%2Fweb-1", "no entry matches"),
         ("changes?about=", "entry.create"),
         ("leaf?number=1", "the proof is verified"),
@@ -47,7 +47,7 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
     }
     let identity = page.fetch(&format!("identity?id={own}")).body;
     assert!(
-        identity.contains("1 entry gives") && identity.contains(">leaf "),
+        identity.contains("has 1 entry and") && identity.contains(">leaf "),
         "{identity}"
     );
     assert!(
@@ -174,6 +174,6 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
         let is_empty = path.starts_with("identity?");
         assert_eq!(shown.contains("/acme/"), !is_empty, "{path}: {shown}");
     }
-    let hidden = "Your role does not show you authorities, grants and API keys.";
+    let hidden = "Authorities, grants and API keys are not listed";
     assert!(page.fetch("expiring").body.contains(hidden));
 }

@@ -25,7 +25,7 @@ const STOOD_IN: [&str; 6] = [
     "sh install.sh RELEASE KEY",
 ];
 /// How the documents run what they have built.
-const BUILT: &str = "cargo run --release -p mintmark -- ";
+const BUILT: &str = "cargo run -p mintmark -- ";
 /// The line that a cluster prints for other terminals, as the documents abbreviate it.
 const EXPORT: &str = "export MINTMARK_DIR=… SPIFFE_ENDPOINT_SOCKET=unix://…";
 /// How a line begins a document.

@@ -158,5 +158,5 @@ fn verify_elsewhere(content: &str, kind: &str, vkey: &str) {
     assert!(verified["samples"].as_u64() > Some(0), "{verified}");
     let changed = content.replacen("2 incidents opened", "0 incidents opened", 1);
     std::fs::write(&file, changed).unwrap();
-    elsewhere.run_refused(&verify, 8, &["another text"]);
+    elsewhere.run_refused(&verify, 8, &["does not match the hash"]);
 }

@@ -97,6 +97,9 @@ fn a_file_is_read_however_it_was_saved_and_doubts_are_no_errors() {
         let checked = mintmark(&["config", "check"], &file);
         let said = complaint(&checked);
         assert_eq!(code(&checked), 0, "{name}: {said}");
-        assert!(said.contains("lies beside the data"), "{name}: {said}");
+        assert!(
+            said.contains("is stored next to the data"),
+            "{name}: {said}"
+        );
     }
 }

@@ -121,7 +121,7 @@ impl MixedCluster {
 
     /// Returns the result of `apply()`, or `None` if the command was kept out of the log.
     fn propose(&self, path: &str, actor: &Actor, body: &Body) -> Option<Refusal> {
-        let consensus = &self.server.context().consensus;
+        let consensus = self.server.consensus();
         let proposed = consensus.propose(body.clone(), actor.clone(), None);
         match self.runtime.block_on(proposed) {
             Ok(applied) => Some(applied.result.refusal()),
