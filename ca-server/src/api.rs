@@ -17,18 +17,12 @@ pub mod exchange;
 mod federated_domains;
 pub mod federation;
 pub mod filter;
-#[cfg(test)]
-pub(crate) mod fixture;
 pub mod governance;
 pub mod local_authority;
 pub mod logger;
 pub mod mintmark_agent;
-pub mod resume;
 pub mod routes;
 pub mod secrets;
 pub mod sign_in;
 pub mod svid;
 pub mod trust_domain;
-
-// Re-exported at the paths they had before they moved to `request`.
-pub use crate::request::{IDEMPOTENCY_HEADER, consistency};

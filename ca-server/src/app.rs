@@ -4,10 +4,13 @@
 //! [`RunningServer`] owns everything that runs. Dropping it does not stop the server; [`RunningServer::shutdown`] stops
 //! callers, jobs and consensus.
 
+pub(crate) mod approval_gate;
 mod assemble;
+pub(crate) mod components;
 pub(crate) mod create_cluster;
-pub mod detection;
+mod detection;
 pub mod error;
+mod gauges;
 pub(crate) mod identity_files;
 mod jobs;
 mod listeners;
@@ -23,13 +26,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mintmark_consensus::RaftFault;
+use mintmark_audit::AuditLog;
+use mintmark_consensus::{Consensus, RaftFault};
 use mintmark_runtime::drain::{DrainTrigger, DrainWatch};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
-use mintmark_vault::kek::KekError;
+use mintmark_signer::authority::rotation::AuthorityRotation;
+use mintmark_signer::kek::KekError;
 use tokio::sync::mpsc;
 
 use self::error::{RunError, StartError};
@@ -43,7 +48,8 @@ use self::startup::ServerStartup;
 use crate::cluster::removal;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::server_context::ServerContext;
+use crate::fanout::PushStreams;
+use crate::metrics::Metrics;
 
 /// Time allowed for running requests at shutdown.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(5);
@@ -62,7 +68,12 @@ pub struct RunningServer {
     bundle_endpoint_address: Option<String>,
     admin_socket: PathBuf,
     readiness: Readiness,
-    context: Box<ServerContext>,
+    host: Host,
+    consensus: Consensus,
+    audit: AuditLog,
+    metrics: Metrics,
+    push_streams: PushStreams,
+    rotation: AuthorityRotation,
     drain: DrainTrigger,
     /// Connections and streams, cancelled when draining starts.
     serving: Tasks,
@@ -70,7 +81,8 @@ pub struct RunningServer {
     tasks: Tasks,
     kek_fault: mpsc::Receiver<KekError>,
     peers: PeerTls,
-    _place: Arc<Mutex<IdentityFiles>>,
+    /// Holds the lock on the data directory.
+    _identity_files: Arc<Mutex<IdentityFiles>>,
 }
 
 impl Server {
@@ -92,24 +104,24 @@ impl Server {
 }
 
 async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer, StartError> {
-    let mut ground = ServerStartup::prepare(host, config, tasks).await?;
+    let mut startup = ServerStartup::prepare(host, config, tasks).await?;
     let record = OwnServerRecord {
-        name: ground.config.name.clone(),
-        peer_address: ground.listeners.peer_address(&ground.config),
-        api_address: ground.listeners.api_address(&ground.config),
+        name: startup.config.name.clone(),
+        peer_address: startup.listeners.peer_address(&startup.config),
+        api_address: startup.listeners.api_address(&startup.config),
     };
-    if ground.identity_files.membership().is_none() {
-        let join = choose_join(&ground.host, &ground.config).await?;
+    if startup.identity_files.membership().is_none() {
+        let join = choose_join(&startup.host, &startup.config).await?;
         if let Some(join) = join {
-            ground.join_cluster(&join, &record).await?;
+            startup.join_cluster(&join, &record).await?;
         }
     }
-    let peers = ground.peers.clone();
-    let consensus = ground.open_consensus(&record).await?;
+    let peers = startup.peers.clone();
+    let consensus = startup.open_consensus(&record).await?;
     let own = consensus.clone();
     let started = async {
-        ground.create_cluster_if_needed(&own, &record).await?;
-        ground.start_services(own, record).await
+        startup.create_cluster_if_needed(&own, &record).await?;
+        startup.start_services(own, record).await
     };
     match started.await {
         Ok(server) => Ok(server),
@@ -169,10 +181,35 @@ impl RunningServer {
         &self.admin_socket
     }
 
-    /// Returns the server's components, for use in the same process.
     #[must_use]
-    pub fn context(&self) -> &ServerContext {
-        &self.context
+    pub fn host(&self) -> &Host {
+        &self.host
+    }
+
+    #[must_use]
+    pub fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    #[must_use]
+    pub fn push_streams(&self) -> &PushStreams {
+        &self.push_streams
+    }
+
+    #[must_use]
+    pub fn rotation(&self) -> &AuthorityRotation {
+        &self.rotation
+    }
+
+    /// Returns the tasks of connections and streams. A panic in one of them stops the server.
+    #[must_use]
+    pub fn serving_tasks(&self) -> &Tasks {
+        &self.serving
     }
 
     /// Waits until the server can issue: it has a quorum, active authorities and its own SVID. A sealed server is never
@@ -189,8 +226,8 @@ impl RunningServer {
 
     /// Waits for a fatal failure.
     pub async fn wait_for_failure(&mut self) -> RunError {
-        let fault = self.context.consensus.clone();
-        let hashes = self.context.audit.hashes().clone();
+        let fault = self.consensus.clone();
+        let hashes = self.audit.hashes().clone();
         tokio::select! {
             fault = fault.wait_for_failure() => RunError::Consensus(fault),
             () = removal::wait_until_server_removed(&fault, fault.node_id()) => RunError::Consensus(RaftFault::Removed),
@@ -217,7 +254,7 @@ impl RunningServer {
             tracing::warn!("some requests were cut off");
         }
         let left = self.serving.shutdown(TASKS_GRACE).await;
-        self.context.consensus.shutdown().await;
+        self.consensus.shutdown().await;
         self.peers.detach_consensus();
         let also = self.tasks.shutdown(TASKS_GRACE).await;
         if !left.is_empty() || !also.is_empty() {
@@ -255,9 +292,9 @@ pub async fn run(
         tracing::error!(error = %describe_with_causes(error), "the server cannot go on");
     }
     let has_left = match (&pod, &ended) {
-        (Some(pod), Ok(())) => pod.leave_if_surplus(&server.context.consensus).await,
+        (Some(pod), Ok(())) => pod.leave_if_surplus(&server.consensus).await,
         (Some(pod), Err(RunError::Consensus(RaftFault::Removed))) => {
-            pod.is_former_member(&server.context.consensus).await
+            pod.is_former_member(&server.consensus).await
         }
         _ => false,
     };

@@ -12,4 +12,5 @@ pub mod other_epochs;
 pub mod reconcile;
 pub mod removal;
 pub mod settings;
+pub mod surplus_servers;
 pub mod witnesses;

@@ -3,31 +3,28 @@
 //! Values are unvalidated and have no defaults applied until [`RawConfig::check`] turns them into a [`Config`] or a
 //! list of all errors.
 
-pub mod audience;
 pub mod checked;
 mod faults;
 pub mod limits;
 pub mod openid;
 mod raft_timing;
 pub mod sinks;
-pub mod web_certificate_files;
 
 use std::path::{Path, PathBuf};
 
 use mintmark_attestation::registry::RawAttestation;
+use mintmark_federation::settings::RawFederation;
+use mintmark_kubernetes::publication::RawPublication;
+use mintmark_kubernetes::settings::RawKubernetes;
 use mintmark_runtime::disk::Disk;
 use serde::Deserialize;
 use thiserror::Error;
 
 use self::checked::EnvLookup;
+pub use self::checked::{Config, JoinConfig, ListenConfig};
+pub use self::faults::ConfigErrors;
 use self::limits::RawLimits;
 use self::openid::RawOpenId;
-use crate::federation::settings::RawFederation;
-use crate::kubernetes::settings::RawKubernetes;
-use crate::publication::RawPublication;
-
-pub use self::checked::{BackupConfig, Config, JoinConfig, ListenConfig};
-pub use self::faults::ConfigErrors;
 pub use self::sinks::{RawAudit, RawSinkFile};
 
 /// A failure to load the configuration.
@@ -45,8 +42,6 @@ pub enum LoadError {
 ///
 /// # Errors
 /// Returns a [`LoadError`] that lists all validation errors.
-// The parsers are generic and large. With `inline` they are compiled in the CLI, which is not optimised and so builds faster.
-#[inline]
 pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::load(disk, path)?;
     Ok(raw.check(environment)?)
@@ -56,7 +51,6 @@ pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<
 ///
 /// # Errors
 /// As [`load`].
-#[inline]
 pub fn parse(content: &[u8], path: &Path, environment: EnvLookup<'_>) -> Result<Config, LoadError> {
     let raw: RawConfig = mintmark_runtime::config::parse_file_content(content, path)?;
     Ok(raw.check(environment)?)

@@ -22,15 +22,16 @@ use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::LoopWaker;
+use mintmark_state::{EVENTS_MAX, State, Urgency};
 
 use self::hub::Hub;
 use self::large_updates::LargeUpdates;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
 use crate::metrics::{FanoutMetrics, Metrics};
-use crate::request::LEADER_SILENCE_MAX;
-use crate::state::{EVENTS_MAX, State, Urgency};
 
+/// Time without contact with the leader after which a server is stale. It then notifies its streams and rejects polls.
+pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// How often the hub checks whether this server has lost contact with a quorum.
 pub const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After this many events every stream is woken, so that each agent has a position from which it can still resume.

@@ -3,17 +3,24 @@
 //! It is updated every two seconds, and no decision depends on it.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_audit::forecast;
-use mintmark_consensus::ClockState;
+use mintmark_audit::AuditLog;
+use mintmark_consensus::{ClockState, Consensus};
+use mintmark_events::forecast;
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Replication, Trouble};
+use mintmark_runtime::host::Host;
+use mintmark_runtime::job_failures::JobFailures;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_signer::Vault;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use crate::fanout::{PushStreams, is_stale};
 use crate::limit_monitor::LimitMonitor;
-use crate::request::RequestGuard;
-use crate::server_context::ServerContext;
+use crate::metrics::Metrics;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -23,31 +30,60 @@ const GROWTH_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// The problem ID of a failing audit sink.
 const AUDIT_SINK: &str = "audit-sink";
 
-/// Updates the health report until shutdown, including the free space in `data_dir`.
-pub async fn report_health(context: ServerContext, data_dir: PathBuf) {
-    let mut schedule = PeriodicSchedule::new(
-        REPORT_INTERVAL,
-        LoopWaker::new(),
-        context.tasks.cancellation_token(),
-    );
-    let mut limits = LimitMonitor::default();
-    let mut growth = GrowthMeter::default();
-    let mut was_stale = false;
-    while schedule.next().await {
-        let audit_growth = growth.read(&context).await;
-        let space = context.host.disk.space(&data_dir).unwrap_or_default();
-        let mut health = Health {
-            disk_free_bytes: space.free_bytes,
-            disk_size_bytes: space.total_bytes,
-            audit_growth,
-            ..present(&context)
-        };
-        health.troubles.extend(limits.check(&context.metrics));
-        let health = with_current_figures(&context.guard, health);
-        // Every start and every election is stale for a moment, and other servers would show that for seconds.
-        let stale = std::mem::replace(&mut was_stale, health.stale) && health.stale;
-        let health = Health { stale, ..health };
-        context.consensus.member_health().set_own_health(health);
+/// The job that keeps this server's health report current.
+pub struct HealthReporter {
+    pub host: Host,
+    pub consensus: Consensus,
+    pub audit: AuditLog,
+    pub vault: Arc<Vault>,
+    pub push_streams: PushStreams,
+    pub job_failures: JobFailures,
+    pub metrics: Metrics,
+    /// The directory whose free space is reported.
+    pub data_dir: PathBuf,
+}
+
+impl HealthReporter {
+    /// Updates the report until `stop` is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        let mut schedule = PeriodicSchedule::new(REPORT_INTERVAL, LoopWaker::new(), stop);
+        let mut limits = LimitMonitor::default();
+        let mut growth = GrowthMeter::default();
+        let mut was_stale = false;
+        while schedule.next().await {
+            let audit_growth = growth.read(&self).await;
+            let space = self.host.disk.space(&self.data_dir).unwrap_or_default();
+            let clock = self.consensus.check_clock();
+            let mut health = Health {
+                disk_free_bytes: space.free_bytes,
+                disk_size_bytes: space.total_bytes,
+                audit_growth,
+                sealed: self.vault.is_sealed(),
+                clock: clock_state_name(clock).to_owned(),
+                clock_offset_ms: clock_offset_ms(clock),
+                agents: u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX),
+                troubles: self.troubles(),
+                ..Health::default()
+            };
+            health.troubles.extend(limits.check(&self.metrics));
+            let health = with_current_figures(&self.consensus, health);
+            // Every start and every election is stale for a moment, and other servers would show that for seconds.
+            let stale = std::mem::replace(&mut was_stale, health.stale) && health.stale;
+            let health = Health { stale, ..health };
+            self.consensus.member_health().set_own_health(health);
+        }
+    }
+
+    fn troubles(&self) -> Vec<Trouble> {
+        let sinks = self.audit.sink_problems().into_iter();
+        let sinks = sinks.map(|what| (AUDIT_SINK, what));
+        let jobs = self.job_failures.list().into_iter();
+        let all = sinks.chain(jobs.map(|(job, what)| (job.id(), what)));
+        all.map(|(id, what)| Trouble {
+            id: id.to_owned(),
+            what,
+        })
+        .collect()
     }
 }
 
@@ -60,40 +96,39 @@ struct GrowthMeter {
 }
 
 impl GrowthMeter {
-    async fn read(&mut self, context: &ServerContext) -> Option<AuditGrowth> {
-        let retention = audit_retention(context);
+    async fn read(&mut self, reporter: &HealthReporter) -> Option<AuditGrowth> {
+        let retention = audit_retention(&reporter.consensus);
         let is_current = |(at, with): (Instant, Option<Duration>)| {
             at.elapsed() < GROWTH_INTERVAL && with == retention
         };
         if !self.taken.is_some_and(is_current) {
-            let now = context.host.clock.now();
-            self.growth = context.audit.measure_growth(now, retention).await;
+            let now = reporter.host.clock.now();
+            self.growth = reporter.audit.measure_growth(now, retention).await;
             self.taken = Some((Instant::now(), retention));
         }
         self.growth
     }
 }
 
-fn audit_retention(context: &ServerContext) -> Option<Duration> {
-    let consensus = &context.consensus;
+fn audit_retention(consensus: &Consensus) -> Option<Duration> {
     consensus.read(|state| forecast::retention_period(state.settings()))
 }
 
 /// When the audit log is expected to fill this server's disk, in Unix seconds; 0 if there is no forecast.
 #[must_use]
-pub fn audit_disk_full_at(context: &ServerContext) -> i64 {
-    let health = context.consensus.member_health().own_health();
+pub fn audit_disk_full_at(consensus: &Consensus, now: Timestamp) -> i64 {
+    let health = consensus.member_health().own_health();
     let growth = health.audit_growth.filter(|_| health.disk_size_bytes > 0);
-    let (free, retention) = (health.disk_free_bytes, audit_retention(context));
+    let (free, retention) = (health.disk_free_bytes, audit_retention(consensus));
     let left = growth.and_then(|growth| forecast::time_until_full(&growth, free, retention));
-    let now = context.host.clock.now();
+
     left.map_or(0, |left| now.saturating_add(left).unix_secs())
 }
 
 /// Updates the figures that change from one moment to the next.
 #[must_use]
-pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
-    let links = guard.consensus.link_statistics();
+pub fn with_current_figures(consensus: &Consensus, health: Health) -> Health {
+    let links = consensus.link_statistics();
     let replication = links.replication_lag.iter().map(|(node, lag)| Replication {
         node_id: *node,
         round_trip_us: links.round_trips.get(node).copied().map(micros),
@@ -102,9 +137,9 @@ pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
     Health {
         sync_latency_us: links.log_sync_latency.map(micros),
         replication: replication.collect(),
-        stale: guard.check_fresh().is_err(),
-        missing_audit_events: guard.consensus.missing_leaf_count(),
-        lost_audit_events: guard.consensus.lost_leaf_count(),
+        stale: is_stale(consensus.time_since_quorum()),
+        missing_audit_events: consensus.missing_leaf_count(),
+        lost_audit_events: consensus.lost_leaf_count(),
         ..health
     }
 }
@@ -113,23 +148,6 @@ pub fn with_current_figures(guard: &RequestGuard, health: Health) -> Health {
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-fn present(context: &ServerContext) -> Health {
-    let sinks = context.audit.sink_problems().into_iter();
-    let sinks = sinks.map(|what| Trouble {
-        id: AUDIT_SINK.to_owned(),
-        what,
-    });
-    let clock = context.consensus.check_clock();
-    Health {
-        sealed: context.keyring.vault().is_sealed(),
-        clock: clock_state_name(clock).to_owned(),
-        clock_offset_ms: clock_offset_ms(clock),
-        agents: u32::try_from(context.push_streams.agent_count()).unwrap_or(u32::MAX),
-        troubles: sinks.chain(context.job_failures.list()).collect(),
-        ..Health::default()
-    }
 }
 
 #[must_use]

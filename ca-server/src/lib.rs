@@ -1,6 +1,6 @@
-//! The CA server: the replicated trust-domain state, the authority that signs from it, and all server APIs.
+//! The CA server: its gRPC APIs, the checks that every request passes, and its start-up.
 //!
-//! - Nothing is signed unless it is in the replicated log.
+//! - Keys are used only through the handles of `mintmark_signer`.
 //! - Identities come from the state, never from a request.
 //! - All access to the host goes through `mintmark_runtime::host::Host`.
 
@@ -9,34 +9,21 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
-pub mod api;
+mod api;
 pub mod app;
-pub mod approval_page;
-pub mod authority;
-pub mod backup;
-pub mod cluster;
-pub mod code;
+mod cluster;
 pub mod config;
 pub mod fanout;
-pub mod federation;
-pub mod health;
-pub mod issuance;
-pub mod job_failures;
-pub mod kubernetes;
-pub mod limit_monitor;
+mod health;
+mod issuance;
+mod limit_monitor;
 pub mod metrics;
-pub mod openid;
-pub mod own_svid;
-pub mod policy;
-pub mod publication;
-pub mod request;
+mod openid;
+mod request;
+mod request_limits;
 pub mod restore;
-pub mod server_context;
-pub mod site_policy;
-pub mod status_page;
-pub mod web_certificate;
-
-pub use mintmark_state as state;
+#[cfg(test)]
+mod tests;
 
 pub use app::error::{RunError, StartError};
 pub use app::{RunningServer, Server, run, run_with_config_file};

@@ -9,8 +9,8 @@ use mintmark_proto::mintmark::cluster::v1::Trouble;
 use tokio::time::Instant;
 
 use crate::config::limits;
-use crate::issuance::limits::RequestLimit;
 use crate::metrics::Metrics;
+use crate::request_limits::RequestLimit;
 
 /// How long a hit is reported, and the shortest time between two warnings about one limit.
 const REPORT_PERIOD: Duration = Duration::from_secs(60);

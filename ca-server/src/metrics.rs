@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mintmark_audit::detection::job::DetectionMetrics;
+use mintmark_access::Action;
+use mintmark_audit::detection::DetectionMetrics;
 use mintmark_audit::sink::SinkMetrics;
 use mintmark_consensus::{ClockState, LinkStatistics};
-use mintmark_identity::clock::Timestamp;
+use mintmark_kubernetes::publication::PublicationMetrics;
 use mintmark_runtime::disk::DiskSpace;
 use mintmark_runtime::grpc::ListenerMetrics;
 use mintmark_runtime::metrics::Metrics as Registry;
@@ -24,8 +25,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 
 use self::links::LinkMetrics;
-use crate::issuance::limits::RequestLimit;
-use crate::policy::Action;
+use crate::request_limits::RequestLimit;
 
 /// Prefix of every name.
 pub const METRIC_PREFIX: &str = "mintmark";
@@ -157,42 +157,6 @@ pub struct Metrics {
     pub publication: PublicationMetrics,
     pub api_listener: ListenerMetrics,
     pub admin_listener: ListenerMetrics,
-}
-
-/// Metrics of the trust bundle publishers.
-#[derive(Debug, Clone, Default)]
-pub struct PublicationMetrics {
-    published: Family<PublisherLabel, Gauge>,
-    failures: Family<PublisherLabel, Counter>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PublisherLabel {
-    publisher: &'static str,
-}
-
-impl PublicationMetrics {
-    fn register(&self, registry: &mut prometheus_client::registry::Registry) {
-        let help = "When this server last published the trust bundle, Unix seconds";
-        let name = "bundle_published_timestamp_seconds";
-        registry.register(name, help, self.published.clone());
-        let help = "Times that the trust bundle could not be published";
-        registry.register("bundle_publish_failures", help, self.failures.clone());
-    }
-
-    /// Records a successful publication.
-    pub fn record_success(&self, publisher: &'static str, now: Timestamp) {
-        let published = self
-            .published
-            .get_or_create_owned(&PublisherLabel { publisher });
-        published.set(now.unix_secs());
-    }
-
-    pub fn record_failure(&self, publisher: &'static str) {
-        self.failures
-            .get_or_create(&PublisherLabel { publisher })
-            .inc();
-    }
 }
 
 /// A consistent set of gauge values.
@@ -609,8 +573,9 @@ impl Metrics {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use super::*;
     use mintmark_consensus::ClockOffset;
+
+    use super::*;
 
     #[test]
     fn what_is_counted_is_shown() {

@@ -1,4 +1,4 @@
-//! Serves the OpenID discovery document and JWKS (`mintmark_identity::openid`), with which external services verify
+//! Serves the OpenID discovery document and JWKS (`mintmark_governance::openid`), with which external services verify
 //! JWT-SVIDs.
 //!
 //! They have a dedicated, unauthenticated listener that serves nothing else and responds from memory. The data is never
@@ -12,19 +12,19 @@ use axum::extract::State as Shared;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderName, Method, StatusCode, Uri, header};
 use mintmark_consensus::Consensus;
-use mintmark_identity::openid::{DISCOVERY_PATH, DiscoveryDocument, KEYS_PATH, OpenIdKeySet};
+use mintmark_federation::web_certificate::{WebCertificateOptions, spawn_web_certificate};
+use mintmark_governance::openid::{DISCOVERY_PATH, DiscoveryDocument, KEYS_PATH, OpenIdKeySet};
 use mintmark_identity::tls::{TlsConfigError, public_server_config};
 use mintmark_runtime::drain::DrainWatch;
+use mintmark_runtime::host::Host;
 use mintmark_runtime::http::HttpServer;
+use mintmark_runtime::job_failures::{JobFailures, ServerJob};
 use mintmark_runtime::network::Listener;
 use mintmark_runtime::task::Tasks;
+use mintmark_state::State;
 use serde::Serialize;
 
 use crate::config::openid::OpenIdListener;
-use crate::job_failures::ServerJob;
-use crate::server_context::ServerContext;
-use crate::state::State;
-use crate::web_certificate::{WebCertificateOptions, spawn_web_certificate};
 
 /// How long clients may cache a document, and how long a server keeps serving it after losing quorum.
 const CACHE_MAX_AGE: Duration = Duration::from_secs(5 * 60);
@@ -38,21 +38,23 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// # Errors
 /// If the TLS configuration cannot be built, which does not happen in practice.
 pub fn spawn_openid_listener(
-    context: &ServerContext,
+    host: &Host,
+    consensus: &Consensus,
+    job_failures: &JobFailures,
     listener: Box<dyn Listener>,
     settings: Option<&OpenIdListener>,
     drain: &DrainWatch,
     tasks: &Tasks,
 ) -> Result<(), TlsConfigError> {
-    let mut server = HttpServer::new(openid_router(context.consensus.clone()));
+    let mut server = HttpServer::new(openid_router(consensus.clone()));
     if let Some(files) = settings.and_then(|settings| settings.certificate.as_ref()) {
         let options = WebCertificateOptions {
             files: files.clone(),
             public_hostname: None,
             job: ServerJob::OpenIdListener,
         };
-        let certificate = Arc::new(spawn_web_certificate(context, options));
-        let tls = public_server_config(Arc::clone(&context.host.clock), certificate)?;
+        let certificate = Arc::new(spawn_web_certificate(host, job_failures, tasks, options));
+        let tls = public_server_config(Arc::clone(&host.clock), certificate)?;
         let tls = Arc::new(tls);
         server.tls = Some(Arc::new(move || Arc::clone(&tls)));
     }

@@ -6,10 +6,10 @@
 pub mod admin_socket_uses;
 pub mod approval;
 pub mod caller;
-pub mod consistency;
+mod consistency;
 pub mod denials;
 pub mod error;
-pub mod import;
+
 mod issuance_outcome;
 mod lost_authorities;
 pub mod query_limiter;
@@ -20,36 +20,33 @@ pub mod unrecorded_agent_svid;
 
 use std::time::Duration;
 
+use mintmark_access::proposer::{ApprovalHeaders, Proposer};
+use mintmark_access::site_policy::PolicyEvaluator;
+use mintmark_access::{AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
 use mintmark_consensus::{AppliedProposal, Consensus, ProposeError};
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::header::{IDEMPOTENCY_HEADER, Import};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, CommandResult, Refusal, command};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::host::Host;
+use mintmark_signer::issuance::IssueError;
+use mintmark_signer::issuance::batch::LoadShedder as _;
+use mintmark_state::{State, newer_format_needed_message};
 use tonic::Request;
 
 use self::consistency::Consistency;
 use self::error::ApiError;
-use self::import::Import;
 use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use self::rate_limits::RateLimiters;
+use crate::fanout::LEADER_SILENCE_MAX;
 use crate::fanout::acknowledgements::AcknowledgementQueue;
-use crate::issuance::IssueError;
 use crate::issuance::admission::Admission;
-use crate::issuance::limits::RequestLimits;
 use crate::metrics::Metrics;
-use crate::policy::{self, AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
 use crate::request::denials::DenialRecorder;
-use crate::site_policy::PolicyEvaluator;
-use crate::state::{State, newer_format_needed_message};
-
-/// Metadata that carries the idempotency key of a mutating request, 32 hexadecimal digits.
-pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
-
-/// Time without contact with the leader after which a server is stale. It then notifies its streams and rejects polls.
-pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
+use crate::request_limits::RequestLimits;
 
 /// The staleness limit for requests authorized by a role, so that a revoked role stops working on every server within a
 /// second.
@@ -119,6 +116,7 @@ impl RequestGuard {
         let info = request.extensions().get::<ConnectionInfo>().cloned();
         let consistency = Consistency::requested_by(request.metadata());
         let import = Import::from_metadata(request.metadata());
+        let approval = approval::approval_headers(request.metadata());
         async move {
             let (caller, permit) = self.permit_peer(info, action, consistency).await?;
             let permit = match import {
@@ -127,7 +125,7 @@ impl RequestGuard {
                     .read(|state| permit.for_import(import, state)),
                 None => permit,
             };
-            Ok((caller, permit))
+            Ok((caller, permit.with_approval(approval)))
         }
     }
 
@@ -138,12 +136,12 @@ impl RequestGuard {
         consistency: Consistency,
     ) -> Result<(Caller, Permit), ApiError> {
         let mut caller = self.peer(info.as_ref());
-        let mut decided = policy::decide(&caller, action);
+        let mut decided = mintmark_access::decide(&caller, action);
         if let Ok(permit) = &decided
             && self.catch_up(consistency, &caller, permit).await?
         {
             caller = self.peer(info.as_ref());
-            decided = policy::decide(&caller, action);
+            decided = mintmark_access::decide(&caller, action);
         }
         if decided.as_ref().is_ok_and(Permit::is_granted_by_role)
             && self
@@ -152,7 +150,7 @@ impl RequestGuard {
                 .await
         {
             caller = self.peer(info.as_ref());
-            decided = policy::decide(&caller, action);
+            decided = mintmark_access::decide(&caller, action);
         }
         if decided
             .as_ref()
@@ -162,7 +160,7 @@ impl RequestGuard {
                 return self.refused(action, error).await;
             }
             caller = self.peer(info.as_ref());
-            decided = policy::decide(&caller, action);
+            decided = mintmark_access::decide(&caller, action);
             let lost = decided.as_ref().err();
             if let Some(lost) =
                 lost.and_then(|denied| self.unrecorded_agent_svid(info.as_ref(), denied))
@@ -170,7 +168,7 @@ impl RequestGuard {
                 match self.readmit_agent(lost).await {
                     Ok(true) => {
                         caller = self.peer(info.as_ref());
-                        decided = policy::decide(&caller, action);
+                        decided = mintmark_access::decide(&caller, action);
                     }
                     Ok(false) => {}
                     Err(error) => return self.refused(action, error).await,
@@ -240,9 +238,9 @@ impl RequestGuard {
         caller: &Caller,
         read_state: impl FnOnce(&State) -> R,
     ) -> R {
-        let mut turn = self.acquire_query_slot(caller).await;
+        let mut slot = self.acquire_query_slot(caller).await;
         self.consensus
-            .read(|state| turn.run_timed(|| read_state(state)))
+            .read(|state| slot.run_timed(|| read_state(state)))
     }
 
     /// Records a failed node attestation.
@@ -331,7 +329,8 @@ impl RequestGuard {
                 return Err(error);
             }
         }
-        self.propose(actor, body, None).await
+        let approval = ApprovalHeaders::default();
+        self.propose(Proposer { actor, approval }, body, None).await
     }
 
     /// Confirms a denial by waiting for a read index. This is rate-limited, so that a repeatedly denied caller cannot
@@ -380,26 +379,29 @@ impl RequestGuard {
     /// Fails if the command is not committed, or the state rejects it as a whole.
     pub async fn propose(
         &self,
-        actor: Actor,
+        mut proposer: Proposer,
         body: command::Body,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ApiError> {
-        let actor = Box::pin(self.evaluate_site_policy(actor, &body, idempotency_key)).await?;
-        let needs_approval = |state: &State| state.needs_approval(&actor, &body);
+        // Each command of a split batch has its own key, and becomes its own approval request.
+        proposer.approval.idempotency_key = idempotency_key.or(proposer.approval.idempotency_key);
+        let proposer = Box::pin(self.evaluate_site_policy(proposer, &body)).await?;
+        let actor = &proposer.actor;
+        let needs_approval = |state: &State| state.needs_approval(actor, &body);
         // Most commands come from agents, which need none: they do not wait for the state.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
             && actor.approved_request.is_empty();
         let now = self.host.clock.now();
-        let is_misjudged = |state: &State| state.needs_guards_of_format_7(&actor, &body, now);
+        let is_misjudged = |state: &State| state.needs_guards_of_format_7(actor, &body, now);
         if may_need_approval && self.consensus.read(is_misjudged) {
-            self.check_cluster_format(crate::state::FORMAT_GUARDS)?;
+            self.check_cluster_format(mintmark_state::FORMAT_GUARDS)?;
         }
         if may_need_approval && self.consensus.read(needs_approval) {
-            return Box::pin(self.propose_with_approval(actor, body, idempotency_key)).await;
+            return Box::pin(self.propose_with_approval(proposer, body)).await;
         }
         let proposed = self
             .consensus
-            .propose(body, actor, idempotency_key)
+            .propose(body, proposer.actor, idempotency_key)
             .await
             .map_err(|error| match error {
                 ProposeError::Overloaded => self.admission.shed(1).into(),

@@ -1,26 +1,28 @@
 //! SPIRE's `Agent` service.
 //!
-//! A ban or an eviction takes effect when its command is committed (see `state::agents`). A renewed agent SVID replaces
-//! the previous one only once the agent has presented it. Initial attestation is in `attest`.
+//! A ban or an eviction takes effect when its command is committed (see `mintmark_state::agents`). A renewed agent SVID
+//! replaces the previous one only once the agent has presented it. Initial attestation is in `attest`.
 
 mod filter;
 mod token;
 
 use std::time::Duration;
 
+use mintmark_access::proposer::Proposer;
+use mintmark_access::{Action, Caller, Permit};
 use mintmark_attestation::registry::Attestors;
+use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::convert::agent::agent_to_spire;
 use mintmark_proto::convert::svid::join_token_to_spire;
 use mintmark_proto::mintmark::approval::v1::JoinNode;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
-use mintmark_proto::mintmark::raft::v1::{Actor, BanAgent, CreateJoinToken, EvictAgent, command};
+use mintmark_proto::mintmark::raft::v1::{BanAgent, CreateJoinToken, EvictAgent, command};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
-use mintmark_proto::spire::agent as wire;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{agent as wire, types};
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_state::State;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -29,11 +31,8 @@ use self::token::NewJoinToken;
 use super::filter::PageRequest;
 use super::svid::x509_to_wire;
 use crate::issuance::svid_requests::SvidRequestHandler;
-use crate::policy::{Action, Caller, Permit};
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Number of agents scanned per step. Commands can be applied between steps.
 const AGENTS_PER_SCAN_STEP: usize = 1_000;
@@ -44,16 +43,6 @@ pub struct AgentService {
     pub guard: RequestGuard,
     pub svid_requests: SvidRequestHandler,
     pub attestors: Attestors,
-}
-
-impl From<&ServerContext> for AgentService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            svid_requests: context.svid_requests.clone(),
-            attestors: context.attestors.clone(),
-        }
-    }
 }
 
 impl wire::agent_server::Agent for AgentService {
@@ -131,8 +120,8 @@ impl wire::agent_server::Agent for AgentService {
         let key = parse_idempotency_key(&request)?;
         let agent_id = self.named_agent(request.get_ref().id.as_ref()).await?;
         let body = command::Body::EvictAgent(EvictAgent { agent_id });
-        let actor = permit.actor().clone();
-        self.guard.propose(actor, body, key).await?;
+        let proposer = permit.proposer();
+        self.guard.propose(proposer, body, key).await?;
         Ok(Response::new(()))
     }
 
@@ -144,8 +133,8 @@ impl wire::agent_server::Agent for AgentService {
         let key = parse_idempotency_key(&request)?;
         let agent_id = self.named_agent(request.get_ref().id.as_ref()).await?;
         let body = command::Body::BanAgent(BanAgent { agent_id });
-        let actor = permit.actor().clone();
-        self.guard.propose(actor, body, key).await?;
+        let proposer = permit.proposer();
+        self.guard.propose(proposer, body, key).await?;
         Ok(Response::new(()))
     }
 
@@ -199,8 +188,8 @@ impl wire::agent_server::Agent for AgentService {
         }
         let (now, entropy) = (host.clock.now(), host.entropy.as_ref());
         let made = NewJoinToken::from_request(request.get_ref(), &domain, now, entropy)?;
-        let actor = self.allow_token(&permit, request.get_ref(), &made.record);
-        let actor = actor.await?;
+        let proposer = self.allow_token(&permit, request.get_ref(), &made.record);
+        let proposer = proposer.await?;
         let NewJoinToken { value, record } = made;
         let expires_at = Timestamp::from_unix_millis(record.expires_at_ms);
         let token = Some(record);
@@ -208,7 +197,7 @@ impl wire::agent_server::Agent for AgentService {
             token,
             alias_entry: None,
         });
-        self.guard.propose(actor, body, None).await?;
+        self.guard.propose(proposer, body, None).await?;
         Ok(Response::new(join_token_to_spire(&value, expires_at)))
     }
 
@@ -234,7 +223,7 @@ impl AgentService {
         permit: &Permit,
         request: &wire::CreateJoinTokenRequest,
         record: &JoinToken,
-    ) -> Result<Actor, ApiError> {
+    ) -> Result<Proposer, ApiError> {
         let life_ms = record.expires_at_ms.saturating_sub(record.created_at_ms);
         let token_sha256 = match request.token.is_empty() {
             true => Vec::new(),
@@ -245,8 +234,8 @@ impl AgentService {
             ttl_seconds: u64::try_from(life_ms / 1_000).unwrap_or_default(),
             token_sha256,
         });
-        let actor = permit.actor().clone();
-        self.guard.authorize_once(actor, asked_for).await
+        let proposer = permit.proposer();
+        self.guard.authorize_once(proposer, asked_for).await
     }
 
     /// Scans the agents visible to the caller in steps, starting after `after`, until `take` returns false.

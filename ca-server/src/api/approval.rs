@@ -1,12 +1,15 @@
 //! `mintmark.approval.v1`: approval of critical actions by other operators.
 //!
-//! An approval comes from the caller's own session and is verified by `apply()` (`state::approvals`). Callers without
-//! cluster-wide read access see only their own requests. `request::approval` turns an RPC into an approval request.
+//! An approval comes from the caller's own session and is verified by `apply()` (`mintmark_state::approvals`). Callers
+//! without cluster-wide read access see only their own requests. `request::approval` turns an RPC into an approval
+//! request.
 
-use mintmark_identity::approval::RequestId;
+use mintmark_access::proposer::{ApprovalHeaders, Proposer};
+use mintmark_access::{Action, Permit};
+use mintmark_governance::approval::RequestId;
+use mintmark_governance::grant::{GrantId, spiffe_id_selector};
+use mintmark_governance::role::Permission;
 use mintmark_identity::entropy::draw_bytes;
-use mintmark_identity::grant::{GrantId, spiffe_id_selector};
-use mintmark_identity::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
@@ -16,33 +19,21 @@ use mintmark_proto::mintmark::raft::v1::{
     WithdrawAuthenticator, command,
 };
 use mintmark_proto::mintmark::state::v1::{Grant, Selector};
+use mintmark_signer::authority::rotation::AuthorityRotation;
+use mintmark_state::State;
 use tonic::{Request, Response, Status};
 
 use super::filter::PageRequest;
 use super::governance;
-use crate::authority::rotation::AuthorityRotation;
-use crate::policy::{Action, Permit};
-use crate::request::approval::ApprovalHeaders;
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Implements `mintmark.approval.v1.Approvals`.
 #[derive(Debug, Clone)]
 pub struct ApprovalService {
-    guard: RequestGuard,
+    pub guard: RequestGuard,
     /// Triggered after each approval, which may have completed a change of authorities.
-    rotation: AuthorityRotation,
-}
-
-impl From<&ServerContext> for ApprovalService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            rotation: context.rotation.clone(),
-        }
-    }
+    pub rotation: AuthorityRotation,
 }
 
 impl wire::approvals_server::Approvals for ApprovalService {
@@ -79,8 +70,8 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .await?;
         let wire::ChangeRuleRequest { rule, page } = request.into_inner();
         let body = command::Body::ChangeApprovalRule(ChangeApprovalRule { rule, page });
-        let actor = permit.actor().clone();
-        self.guard.propose(actor, body, None).await?;
+        let proposer = permit.proposer();
+        self.guard.propose(proposer, body, None).await?;
         Ok(Response::new(wire::ChangeRuleResponse { rule }))
     }
 
@@ -177,10 +168,10 @@ impl wire::approvals_server::Approvals for ApprovalService {
         let (_, permit) = self.guard.authorize(&request, Action::Elevate).await?;
         let entropy = &*self.guard.host.entropy;
         let asked = request.into_inner();
-        let actor = permit.actor().clone();
+        let proposer = permit.proposer();
         let grant = Some(Grant {
             id: GrantId::draw(entropy).to_string(),
-            who: own_selector(&actor.spiffe_id)?,
+            who: own_selector(&proposer.actor.spiffe_id)?,
             role: asked.role,
             scope: asked.scope,
             until_ms: asked.until_ms,
@@ -188,18 +179,24 @@ impl wire::approvals_server::Approvals for ApprovalService {
             ..Grant::default()
         });
         let key = draw_bytes::<16>(entropy);
-        let terms = ApprovalHeaders {
+        let approval = ApprovalHeaders {
             idempotency_key: Some(key),
             reason: asked.reason,
             emergency: false,
         };
         let body = command::Body::PutGrant(PutGrant { grant });
-        let actor = self
+        let proposer = self
             .guard
-            .evaluate_site_policy(actor, &body, Some(key))
+            .evaluate_site_policy(
+                Proposer {
+                    approval,
+                    ..proposer
+                },
+                &body,
+            )
             .await?;
         // A request that was just opened cannot have been approved yet.
-        match self.guard.open_request(actor, body, terms).await {
+        match self.guard.open_request(proposer, body).await {
             Ok(_) | Err(ApiError::ApprovalNeeded { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -219,9 +216,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
         let authenticator = request.into_inner().authenticator;
         let public_key = authenticator.as_ref().map(|one| one.public_key.clone());
         let body = command::Body::AddAuthenticator(AddAuthenticator { authenticator });
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         let is_it = |one: &&wire::Authenticator| Some(&one.public_key) == public_key.as_ref();
         let added = |state: &State| state.authenticators().find(is_it).cloned();
         let authenticator = self.guard.consensus.read(added);
@@ -264,9 +259,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             .await?;
         let id = request.into_inner().id;
         let body = command::Body::WithdrawAuthenticator(WithdrawAuthenticator { id: id.clone() });
-        self.guard
-            .propose(permit.actor().clone(), body, None)
-            .await?;
+        self.guard.propose(permit.proposer(), body, None).await?;
         let withdrawn = |state: &State| state.authenticators().find(|one| one.id == id).cloned();
         let authenticator = self.guard.consensus.read(withdrawn);
         Ok(Response::new(wire::WithdrawAuthenticatorResponse {
@@ -294,9 +287,7 @@ impl wire::approvals_server::Approvals for ApprovalService {
             self.guard.check_policy(&text).await?;
         }
         let body = command::Body::ChangePolicy(ChangePolicy { text });
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         let policy = Some(self.guard.consensus.read(|state| state.policy().clone()));
         Ok(Response::new(wire::ChangePolicyResponse { policy }))
     }
@@ -310,8 +301,8 @@ impl ApprovalService {
         body: command::Body,
         id: &RequestId,
     ) -> Result<ActionRequest, ApiError> {
-        let actor = permit.actor().clone();
-        self.guard.propose(actor, body, None).await?;
+        let proposer = permit.proposer();
+        self.guard.propose(proposer, body, None).await?;
         self.known(permit, id)
     }
 

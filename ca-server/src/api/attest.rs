@@ -10,15 +10,18 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mintmark_access::{Action, Caller, Permit};
 use mintmark_attestation::{AttestationError, AttestingNode, NodeEvidence, Verified, join_token};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::VerifiedCsr;
+use mintmark_proto::code;
 use mintmark_proto::convert::ids::selectors_to_state;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, command};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::types::AttestationData;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::work_queue::WorkSlot;
+use mintmark_signer::issuance::release::SignedX509;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
@@ -26,9 +29,6 @@ use tonic::{Request, Status, Streaming};
 
 use super::agent::AgentService;
 use super::svid::x509_to_wire;
-use crate::code;
-use crate::issuance::release::SignedX509;
-use crate::policy::{Action, Caller, Permit};
 use crate::request::audit_subject_if_agent_known;
 use crate::request::error::ApiError;
 use crate::request::rate_limits::PendingAttempt;
@@ -142,7 +142,7 @@ impl AgentService {
         Ok((guard.admission.admit_enrolment(caller).await?, None))
     }
 
-    /// Says that the machine has the name of another one: somebody may have used a line for the wrong machine.
+    /// Warns that the node has the name of another one, which suggests that its join command was run on the wrong node.
     fn tell_namesakes(&self, agent: &SpiffeId) {
         let now = self.guard.host.clock.now();
         let namesakes = self

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use async_stream::try_stream;
 use futures_util::{Stream, StreamExt as _};
+use mintmark_access::{Action, ScopedState};
 use mintmark_audit::AuditLog;
 use mintmark_audit::hashes::HashesError;
 use mintmark_audit::published::{HASH_WAIT_MAX, LogClient, PublishedLog, TileError};
@@ -22,16 +23,14 @@ use mintmark_audit::search::{FoundLeaf, SearchError};
 use mintmark_audit::tail::{LeafChunk, LeavesError, TailError, TailRequest, read_when_stored};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::task::Tasks;
+use mintmark_state::State;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use crate::policy::{Action, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::query_limiter::QuerySlot;
 use crate::request::stream_caller::StreamCaller;
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Implements `mintmark.audit.v1.Audit`.
 #[derive(Debug, Clone)]
@@ -42,17 +41,6 @@ pub struct AuditService {
     pub published_log: PublishedLog,
     /// Open streams end when these tasks are cancelled.
     pub tasks: Tasks,
-}
-
-impl From<&ServerContext> for AuditService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            audit: context.audit.clone(),
-            published_log: context.into(),
-            tasks: context.tasks.clone(),
-        }
-    }
 }
 
 type TailStream = Pin<Box<dyn Stream<Item = Result<wire::TailResponse, Status>> + Send>>;

@@ -7,11 +7,12 @@
 mod federated;
 mod foreign_authorities;
 
+use mintmark_access::{Action, CallerIdentity};
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
-use mintmark_proto::spire::bundle as wire;
 use mintmark_proto::spire::bundle::batch_delete_federated_bundle_request::Mode;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{bundle as wire, types};
+use mintmark_state::State;
 use tonic::{Request, Response, Status};
 
 use self::federated::{BundleChange, BundleOutcome, delete_bundle, put_bundles};
@@ -19,21 +20,12 @@ use super::federated_domains::{
     bundle_not_found_error, check_batch_size, ok_status, parse_foreign_domain,
 };
 use super::filter::PageRequest;
-use crate::policy::{Action, CallerIdentity};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Implements SPIRE's `Bundle` service.
 #[derive(Debug, Clone)]
 pub struct BundleService(pub RequestGuard);
-
-impl From<&ServerContext> for BundleService {
-    fn from(context: &ServerContext) -> Self {
-        Self(context.guard.clone())
-    }
-}
 
 fn not_offered(method: &'static str, alternative: &'static str) -> Status {
     ApiError::NotOffered {
@@ -176,7 +168,7 @@ impl wire::bundle_server::Bundle for BundleService {
             input_mask: None,
             output_mask: request.output_mask,
         };
-        let outcomes = put_bundles(&self.0, permit.actor(), &request.bundle, &put).await?;
+        let outcomes = put_bundles(&self.0, &permit.proposer(), &request.bundle, &put).await?;
         let results = outcomes
             .into_iter()
             .map(|BundleOutcome { status, bundle }| {
@@ -199,7 +191,7 @@ impl wire::bundle_server::Bundle for BundleService {
             input_mask: request.input_mask,
             output_mask: request.output_mask,
         };
-        let outcomes = put_bundles(&self.0, permit.actor(), &request.bundle, &put).await?;
+        let outcomes = put_bundles(&self.0, &permit.proposer(), &request.bundle, &put).await?;
         let results = outcomes
             .into_iter()
             .map(|BundleOutcome { status, bundle }| {
@@ -222,7 +214,7 @@ impl wire::bundle_server::Bundle for BundleService {
             input_mask: None,
             output_mask: request.output_mask,
         };
-        let outcomes = put_bundles(&self.0, permit.actor(), &request.bundle, &put).await?;
+        let outcomes = put_bundles(&self.0, &permit.proposer(), &request.bundle, &put).await?;
         let results = outcomes
             .into_iter()
             .map(|BundleOutcome { status, bundle }| {
@@ -245,7 +237,7 @@ impl wire::bundle_server::Bundle for BundleService {
         let mode = mode.map_err(|_| ApiError::invalid("mode", "means nothing"))?;
         let mut results = Vec::new();
         for trust_domain in &request.trust_domains {
-            let deleted = delete_bundle(&self.0, permit.actor(), trust_domain, mode).await;
+            let deleted = delete_bundle(&self.0, &permit.proposer(), trust_domain, mode).await;
             let status = deleted.map_or_else(|error| error.to_item_status(), |()| ok_status());
             results.push(wire::batch_delete_federated_bundle_response::Result {
                 status: Some(status),

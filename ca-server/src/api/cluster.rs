@@ -5,17 +5,20 @@
 
 mod access;
 mod agents;
-pub(super) mod backup;
+mod backup;
 mod join_tokens;
 mod lookup;
+mod replacement;
 mod responses;
+pub mod status;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
+use mintmark_access::{Action, Permit};
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::AuditLog;
-use mintmark_identity::clock::Timestamp;
+use mintmark_backup::create::BackupSource;
+use mintmark_proto::header::PROBE_COMMIT_HEADER;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -24,58 +27,36 @@ use mintmark_proto::mintmark::raft::v1::{
     RevokeAuthority, RevokeJoinToken, TaintAuthority, command,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
-use mintmark_runtime::hardening::open_files_max;
-use mintmark_vault::keyring::Keyring;
+use mintmark_signer::authority::rotation::AuthorityRotation;
+use mintmark_signer::{AdmissionKeys, AuditLogKey};
+use mintmark_state::State;
 use tonic::{Request, Response, Status};
 
 use self::backup::BackupStream;
 use self::lookup::EntrySearch;
-use self::responses::{ExplainQuery, LocalStatus};
-use crate::authority::replacement;
-use crate::authority::rotation::AuthorityRotation;
-use crate::backup::create::BackupSource;
-use crate::cluster::commit_probe::{CommitProber, PROBE_COMMIT_HEADER};
-use crate::cluster::settings::{self, SettingsUpdate};
-use crate::cluster::{admission, format, removal, witnesses};
-use crate::health;
-use crate::job_failures::JobFailures;
-use crate::policy::{Action, Permit};
+use self::responses::ExplainQuery;
+use self::status::StatusReader;
+use crate::cluster::commit_probe::CommitProber;
+use crate::cluster::settings::SettingsUpdate;
+use crate::cluster::{admission, format, removal, settings, witnesses};
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Implements `mintmark.cluster.v1.Cluster`.
 #[derive(Debug, Clone)]
 pub struct ClusterService {
     pub guard: RequestGuard,
-    pub keyring: Arc<Keyring>,
+    pub admission_keys: AdmissionKeys,
+    /// Generates the log key of the epoch that a confirmed restore starts.
+    pub log_key: AuditLogKey,
     /// Verifies pods that ask to become servers.
     pub server_pods: Option<ServerPodVerifier>,
     pub rotation: AuthorityRotation,
     pub backup_source: BackupSource,
-    /// When this process started.
-    pub started_at: Timestamp,
-    pub audit: AuditLog,
-    /// Problems reported by background jobs.
-    pub job_failures: JobFailures,
-    commit_prober: CommitProber,
-}
 
-impl From<&ServerContext> for ClusterService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            keyring: context.keyring.clone(),
-            server_pods: context.server_pods.clone(),
-            rotation: context.rotation.clone(),
-            backup_source: BackupSource::from(context),
-            started_at: context.started_at,
-            audit: context.audit.clone(),
-            job_failures: context.job_failures.clone(),
-            commit_prober: CommitProber::new(context.consensus.clone(), context.tasks.clone()),
-        }
-    }
+    pub audit: AuditLog,
+    pub status: StatusReader,
+    pub commit_prober: CommitProber,
 }
 
 impl wire::cluster_server::Cluster for ClusterService {
@@ -86,10 +67,14 @@ impl wire::cluster_server::Cluster for ClusterService {
         request: Request<wire::CreateBackupRequest>,
     ) -> Result<Response<BackupStream>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::CreateBackup).await?;
-        let actor = permit.actor().clone();
-        let pieces =
-            backup::create_backup(&self.guard, &self.backup_source, actor, request.get_ref())
-                .await?;
+        let proposer = permit.proposer();
+        let pieces = backup::create_backup(
+            &self.guard,
+            &self.backup_source,
+            proposer,
+            request.get_ref(),
+        )
+        .await?;
         Ok(Response::new(pieces))
     }
 
@@ -111,9 +96,10 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::ConfirmRestore)
             .await?;
-        let actor = permit.actor().clone();
+        let proposer = permit.proposer();
         let asked = request.get_ref();
-        let confirmed = backup::confirm_restore(&self.guard, &self.keyring, actor, asked).await?;
+        let confirmed =
+            backup::confirm_restore(&self.guard, &self.log_key, proposer, asked).await?;
         self.rotation.run_now();
         Ok(Response::new(confirmed))
     }
@@ -127,7 +113,8 @@ impl wire::cluster_server::Cluster for ClusterService {
         drop(permit);
         let (pods, request) = (self.server_pods.as_ref(), request.into_inner());
         let response =
-            admission::admit_server(&self.guard, &self.keyring, pods, &caller, request).await?;
+            admission::admit_server(&self.guard, &self.admission_keys, pods, &caller, request)
+                .await?;
         self.rotation.run_now();
         Ok(Response::new(response))
     }
@@ -140,8 +127,8 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::CreateServerToken)
             .await?;
-        let actor = permit.actor().clone();
-        let made = admission::create_server_token(&self.guard, actor, request.get_ref()).await?;
+        let proposer = permit.proposer();
+        let made = admission::create_server_token(&self.guard, proposer, request.get_ref()).await?;
         Ok(Response::new(made))
     }
 
@@ -167,8 +154,8 @@ impl wire::cluster_server::Cluster for ClusterService {
             Err(ApiError::invalid("token_sha256", "must have 32 bytes"))?;
         }
         let body = command::Body::RevokeJoinToken(RevokeJoinToken { token_sha256 });
-        let actor = permit.actor().clone();
-        self.guard.propose(actor, body, key).await?;
+        let proposer = permit.proposer();
+        self.guard.propose(proposer, body, key).await?;
         Ok(Response::new(wire::RevokeJoinTokenResponse {}))
     }
 
@@ -182,8 +169,8 @@ impl wire::cluster_server::Cluster for ClusterService {
         if asked.node_id == 0 {
             Err(ApiError::invalid("node_id", "is missing"))?;
         }
-        let actor = permit.actor().clone();
-        let has_left = removal::remove_server(&self.guard, actor, asked, key).await?;
+        let proposer = permit.proposer();
+        let has_left = removal::remove_server(&self.guard, proposer, asked, key).await?;
         self.rotation.run_now();
         let staying = removal::remaining_voters(&self.guard, asked.node_id).len();
         let pinned = |state: &State| -> Vec<String> {
@@ -218,7 +205,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         let now = self.guard.host.clock.now();
         let audit_log = Some(self.audit.growth(now).await);
         let mut turn = self.guard.acquire_query_slot(&caller).await;
-        let mut status = turn.run_timed(|| self.status_with_unreachable(&frozen));
+        let mut status = turn.run_timed(|| self.status.status_with_unreachable(&frozen));
         if commit_probe.as_ref().is_some_and(|probe| !probe.committed) {
             for member in &mut status.members {
                 member.issuing = false;
@@ -260,9 +247,9 @@ impl wire::cluster_server::Cluster for ClusterService {
             kind => kind,
         };
         let asked_for = Allowed::PrepareAuthority(approval::PrepareAuthority { kind: kind.into() });
-        let actor = permit.actor().clone();
-        let actor = self.guard.authorize_once(actor, asked_for).await?;
-        let prepared = self.rotation.prepare_authority(kind, actor).await;
+        let proposer = permit.proposer();
+        let proposer = self.guard.authorize_once(proposer, asked_for).await?;
+        let prepared = self.rotation.prepare_authority(kind, proposer.actor).await;
         let authority_id = prepared.map_err(ApiError::Rotation)?;
         Ok(Response::new(wire::PrepareAuthorityResponse {
             authority_id,
@@ -320,8 +307,8 @@ impl wire::cluster_server::Cluster for ClusterService {
         let request = request.get_ref();
         let wanted =
             replacement::ReplacementRequest::new(request.kinds().collect(), request.keep_old)?;
-        let actor = permit.actor().clone();
-        let started = replacement::start_replacement(&self.guard, actor, wanted, key).await?;
+        let proposer = permit.proposer();
+        let started = replacement::start_replacement(&self.guard, proposer, wanted, key).await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ReplaceAuthoritiesResponse {
             replacement: self.replacement(),
@@ -345,7 +332,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             RequestedOrder::Continue => Order::Continue,
             RequestedOrder::Abort => Order::Abort,
         };
-        replacement::control_replacement(&self.guard, permit.actor().clone(), order, key).await?;
+        replacement::control_replacement(&self.guard, permit.proposer(), order, key).await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ControlReplacementResponse {
             replacement: self.replacement(),
@@ -420,7 +407,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::FinishUpgrade)
             .await?;
-        let format = format::upgrade_format_now(&self.guard, permit.actor().clone()).await?;
+        let format = format::upgrade_format_now(&self.guard, permit.proposer()).await?;
         Ok(Response::new(wire::FinishUpgradeResponse { format }))
     }
 
@@ -434,7 +421,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .authorize(&request, Action::ChangeSettings)
             .await?;
         let wanted = SettingsUpdate::try_from(request.get_ref())?;
-        let changed = settings::update_settings(&self.guard, permit.actor().clone(), &wanted);
+        let changed = settings::update_settings(&self.guard, permit.proposer(), &wanted);
         let (before, after) = changed.await?;
         self.rotation.run_now();
         Ok(Response::new(wire::ChangeSettingsResponse {
@@ -452,8 +439,8 @@ impl wire::cluster_server::Cluster for ClusterService {
             .guard
             .authorize(&request, Action::ChangeWitnesses)
             .await?;
-        let actor = permit.actor().clone();
-        witnesses::change_witnesses(&self.guard, actor, request.into_inner()).await?;
+        let proposer = permit.proposer();
+        witnesses::change_witnesses(&self.guard, proposer, request.into_inner()).await?;
         Ok(Response::new(wire::ChangeWitnessesResponse {
             witnesses: self.witnesses(),
         }))
@@ -475,36 +462,6 @@ impl ClusterService {
             .read(|state| responses::replacement_status(state, now))
     }
 
-    /// Returns the cluster's status as seen by this server.
-    #[must_use]
-    pub fn status(&self) -> wire::Status {
-        self.status_with_unreachable(&BTreeSet::new())
-    }
-
-    /// Like [`Self::status`], with members that have just failed to respond.
-    fn status_with_unreachable(&self, unreachable: &BTreeSet<u64>) -> wire::Status {
-        let consensus = &self.guard.consensus;
-        let healths = consensus.member_health();
-        let own = LocalStatus {
-            node_id: consensus.node_id(),
-            sealed: self.keyring.vault().is_sealed(),
-            clock: consensus.check_clock(),
-            health: health::with_current_figures(&self.guard, healths.own_health()),
-            health_of_others: healths.other_members_health(),
-            now: self.guard.host.clock.now(),
-            reachable_members: &consensus.reachable_members() - unreachable,
-            diverged_member_count: consensus.diverged_member_count(),
-            common_format_version: format::common_format_version(consensus),
-            format_by_server: format::format_of_each_server(consensus),
-            backup_problem: self.job_failures.backup_problem(),
-            servers_in_other_epochs: self.job_failures.servers_in_other_epochs(),
-            started_at: self.started_at,
-            open_files_max: open_files_max(),
-        };
-        let raft = consensus.watch_status().borrow().clone();
-        consensus.read(|state| responses::cluster_status(state, &raft, &own))
-    }
-
     /// Taints or revokes an authority and returns its new state. The state machine decides whether that is allowed.
     async fn withdraw(
         &self,
@@ -520,9 +477,7 @@ impl ClusterService {
             let mut all = state.foreign_authorities();
             all.find(|one| one.id == authority_id).cloned()
         };
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         self.rotation.run_now();
         let stands = |state: &State| {
             state

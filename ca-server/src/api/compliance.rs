@@ -1,11 +1,12 @@
 //! `mintmark.compliance.v1`: audit-logged reports, access reviews and incidents.
 //!
-//! Every change is proposed to the log, where `state` accepts or rejects it, and the response reflects the resulting
+//! Every change is proposed to the log, where the state accepts or rejects it, and the response reflects the resulting
 //! state. The CLI generates the contents of reports.
 
+use mintmark_access::Action;
 use mintmark_audit::AuditLog;
 use mintmark_audit::tail::read_when_stored;
-use mintmark_identity::grant::GrantId;
+use mintmark_governance::grant::GrantId;
 use mintmark_proto::mintmark::compliance::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
     ChangeIncident, ConfirmGrant, OpenIncident, RecordReport, command,
@@ -13,25 +14,14 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::Incident;
 use tonic::{Request, Response, Status};
 
-use crate::policy::Action;
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
 
 /// Implements `mintmark.compliance.v1.Compliance`.
 #[derive(Debug, Clone)]
 pub struct ComplianceService {
     pub guard: RequestGuard,
     pub audit: AuditLog,
-}
-
-impl From<&ServerContext> for ComplianceService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            audit: context.audit.clone(),
-        }
-    }
 }
 
 impl wire::compliance_server::Compliance for ComplianceService {
@@ -45,7 +35,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         let key = parse_idempotency_key(&request)?;
         let wire::RecordReportRequest { kind, sha256 } = request.into_inner();
         let body = command::Body::RecordReport(RecordReport { kind, sha256 });
-        let proposed = self.guard.propose(permit.actor().clone(), body, key);
+        let proposed = self.guard.propose(permit.proposer(), body, key);
         let leaf_index = proposed.await?.result.first_leaf_index;
         let leaves = self.audit.reader().leaves;
         let end = leaf_index.saturating_add(1);
@@ -68,7 +58,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         let grant = id.parse::<GrantId>();
         let grant = grant.map_err(|error| ApiError::invalid("id", error))?;
         let body = command::Body::ConfirmGrant(ConfirmGrant { id, review_by_ms });
-        let proposed = self.guard.propose(permit.actor().clone(), body, key);
+        let proposed = self.guard.propose(permit.proposer(), body, key);
         proposed.await?;
         let consensus = &self.guard.consensus;
         let grant = consensus.read(|state| state.grant(&grant).map(Into::into));
@@ -84,7 +74,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         let incident = request.into_inner().incident;
         let asked = incident.clone().unwrap_or_default();
         let body = command::Body::OpenIncident(OpenIncident { incident });
-        let proposed = self.guard.propose(permit.actor().clone(), body, key);
+        let proposed = self.guard.propose(permit.proposer(), body, key);
         proposed.await?;
         // The state assigns the number, so look up the latest incident with this text.
         self.find_incident(|one| one.text == asked.text && one.aware_at_ms == asked.aware_at_ms)
@@ -104,7 +94,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
             done_duty: asked.done_duty,
             close: asked.close,
         });
-        let proposed = self.guard.propose(permit.actor().clone(), body, key);
+        let proposed = self.guard.propose(permit.proposer(), body, key);
         proposed.await?;
         self.find_incident(|one| one.number == asked.number)
     }

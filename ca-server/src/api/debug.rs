@@ -1,5 +1,7 @@
 //! SPIRE's `Debug` service: basic statistics about this server. See `cluster` for the full status.
 
+use mintmark_access::Action;
+use mintmark_access::own_svid::OwnSvid;
 use mintmark_identity::bundle::BundleCertificate;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -10,11 +12,8 @@ use mintmark_proto::spire::debug as wire;
 use mintmark_proto::spire::debug::get_info_response::Cert;
 use tonic::{Request, Response, Status};
 
-use crate::own_svid::OwnSvid;
-use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
 
 /// Implements SPIRE's `Debug` service.
 #[derive(Debug, Clone)]
@@ -23,16 +22,6 @@ pub struct DebugService {
     pub own_svid: OwnSvid,
     /// When this process started.
     pub started_at: Timestamp,
-}
-
-impl From<&ServerContext> for DebugService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            own_svid: context.own_svid.clone(),
-            started_at: context.started_at,
-        }
-    }
 }
 
 impl wire::debug_server::Debug for DebugService {

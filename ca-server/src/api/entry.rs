@@ -2,38 +2,36 @@
 //!
 //! A batch returns one result per item, in order, and an invalid item does not affect the others. An agent can read
 //! exactly the entries that it is authorized to serve. The rules for entries are in `mintmark_identity::entry` and
-//! `state::entries`.
+//! `mintmark_state::entries`.
 
 mod batch;
 mod filter;
-pub mod origin;
+
 mod sync;
 
 use std::sync::Arc;
 
+use mintmark_access::{Action, Caller, Permit};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{DNS_NAMES_MAX, EntryId, RegistrationEntry};
 use mintmark_proto::convert::entry::{
     apply_entry_update, entry_from_create_request, entry_to_spire, parse_requested_id,
 };
+use mintmark_proto::header::{EntryOrigin, ORIGIN_HEADER};
 use mintmark_proto::mintmark::raft::v1::actor::Source;
 use mintmark_proto::mintmark::raft::v1::{
     CreateEntries, DeleteEntries, Refusal, UpdateEntries, command, update_entries,
 };
-use mintmark_proto::spire::entry as wire;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{entry as wire, types};
+use mintmark_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::batch::{EntryIdSource, ItemOutcome, check_batch_size};
 use self::filter::EntryFilter;
-use self::origin::EntryOrigin;
 use super::filter::PageRequest;
-use crate::policy::{Action, Caller, Permit};
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::stream_caller::StreamCaller;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Attempts at an update that conflicts with concurrent changes to the same entry.
 const ATTEMPTS: u32 = 4;
@@ -41,12 +39,6 @@ const ATTEMPTS: u32 = 4;
 /// Implements SPIRE's `Entry` service.
 #[derive(Debug, Clone)]
 pub struct EntryService(pub RequestGuard);
-
-impl From<&ServerContext> for EntryService {
-    fn from(context: &ServerContext) -> Self {
-        Self(context.guard.clone())
-    }
-}
 
 impl wire::entry_server::Entry for EntryService {
     async fn count_entries(
@@ -117,7 +109,7 @@ impl wire::entry_server::Entry for EntryService {
     ) -> Result<Response<wire::BatchCreateEntryResponse>, Status> {
         let (_, permit) = self.0.authorize(&request, Action::BatchCreateEntry).await?;
         let key = parse_idempotency_key(&request)?;
-        let origin = EntryOrigin::from_request(&request)?;
+        let origin = parse_origin(&request)?;
         let request = request.get_ref();
         check_batch_size(request.entries.len())?;
         let ids = EntryIdSource {
@@ -133,14 +125,13 @@ impl wire::entry_server::Entry for EntryService {
         });
         let body = |entries| command::Body::CreateEntries(CreateEntries { entries });
         let asked = asked.collect();
-        let outcomes = self.propose_items(permit.actor(), key, asked, body).await?;
+        let outcomes = self
+            .propose_items(&permit.proposer(), key, asked, body)
+            .await?;
         let mask = request.output_mask.as_ref();
-        let result = |outcome: ItemOutcome| {
-            let (status, entry) = outcome.to_wire(mask);
-            wire::batch_create_entry_response::Result {
-                status: Some(status),
-                entry,
-            }
+        let result = |outcome: ItemOutcome| wire::batch_create_entry_response::Result {
+            status: Some(outcome.status()),
+            entry: outcome.entry(mask),
         };
         let results = outcomes.into_iter().map(result).collect();
         Ok(Response::new(wire::BatchCreateEntryResponse { results }))
@@ -157,12 +148,9 @@ impl wire::entry_server::Entry for EntryService {
         check_batch_size(request.entries.len())?;
         let outcomes = self.update(&permit, request).await?;
         let mask = request.output_mask.as_ref();
-        let result = |outcome: ItemOutcome| {
-            let (status, entry) = outcome.to_wire(mask);
-            wire::batch_update_entry_response::Result {
-                status: Some(status),
-                entry,
-            }
+        let result = |outcome: ItemOutcome| wire::batch_update_entry_response::Result {
+            status: Some(outcome.status()),
+            entry: outcome.entry(mask),
         };
         let results = outcomes.into_iter().map(result).collect();
         Ok(Response::new(wire::BatchUpdateEntryResponse { results }))
@@ -181,15 +169,14 @@ impl wire::entry_server::Entry for EntryService {
             .map(|id| parse_id(id).map(|id| id.to_string()))
             .collect();
         let body = |ids| command::Body::DeleteEntries(DeleteEntries { ids });
-        let outcomes = self.propose_items(permit.actor(), key, asked, body).await?;
-        let result = |(outcome, id): (ItemOutcome, &String)| {
-            let (status, _) = outcome.to_wire(None);
-            let status = Some(status);
-            wire::batch_delete_entry_response::Result {
-                status,
+        let outcomes = self
+            .propose_items(&permit.proposer(), key, asked, body)
+            .await?;
+        let result =
+            |(outcome, id): (ItemOutcome, &String)| wire::batch_delete_entry_response::Result {
+                status: Some(outcome.status()),
                 id: id.clone(),
-            }
-        };
+            };
         let results = outcomes.into_iter().zip(ids).map(result).collect();
         Ok(Response::new(wire::BatchDeleteEntryResponse { results }))
     }
@@ -205,11 +192,11 @@ impl wire::entry_server::Entry for EntryService {
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
         self.0.rate_limit_report(&caller)?;
         // The slot is held while the response is built, so that an agent's concurrent calls are served one at a time.
-        let mut turn = self.0.acquire_query_slot(&caller).await;
+        let mut slot = self.0.acquire_query_slot(&caller).await;
         self.0.check_fresh()?;
         let now = self.0.host.clock.now();
         let look =
-            |state: &State| turn.run_timed(|| sync::authorized_entries(state, &agent.id, now));
+            |state: &State| slot.run_timed(|| sync::authorized_entries(state, &agent.id, now));
         let entries = self.0.consensus.read(look);
         let mask = request.get_ref().output_mask.as_ref();
         let entries = entries.iter().map(|entry| entry_to_spire(entry, mask));
@@ -228,10 +215,10 @@ impl wire::entry_server::Entry for EntryService {
             .await?;
         let agent = permit.agent().ok_or_else(missing_agent_error)?.id.clone();
         self.0.rate_limit_report(&caller)?;
-        let follower = StreamCaller::from_request(&request, Action::SyncAuthorizedEntries);
+        let stream_caller = StreamCaller::from_request(&request, Action::SyncAuthorizedEntries);
         Ok(Response::new(sync::sync_authorized_entries(
             self.0.clone(),
-            follower,
+            stream_caller,
             caller,
             agent,
             request.into_inner(),
@@ -249,7 +236,7 @@ impl EntryService {
         mut after: Option<EntryId>,
         mut take: impl FnMut(&State, &[&RegistrationEntry]) -> bool,
     ) {
-        let mut turn = self.0.acquire_query_slot(caller).await;
+        let mut slot = self.0.acquire_query_slot(caller).await;
         loop {
             let mut step = |state: &State| {
                 let view = permit.view(state);
@@ -260,7 +247,7 @@ impl EntryService {
             let (goes_on, next) = self
                 .0
                 .consensus
-                .read(|state| turn.run_timed(|| step(state)));
+                .read(|state| slot.run_timed(|| step(state)));
             after = next;
             if !goes_on || after.is_none() {
                 return;
@@ -286,7 +273,7 @@ impl EntryService {
         let mut entry = entry_from_create_request(entry, id, Timestamp::UNIX_EPOCH)?;
         check_dns_names(&entry)?;
         self.validate(&entry)?;
-        self.conceal(&mut entry);
+        self.hide_join_tokens(&mut entry);
         self.check_import(permit, &entry)?;
         Ok(entry)
     }
@@ -328,7 +315,7 @@ impl EntryService {
         permit: &Permit,
         request: &wire::BatchUpdateEntryRequest,
     ) -> Result<Vec<ItemOutcome>, ApiError> {
-        let actor = permit.actor();
+        let proposer = &permit.proposer();
         let body = |updates| command::Body::UpdateEntries(UpdateEntries { updates });
         let mask = request.input_mask.as_ref();
         if !request
@@ -345,7 +332,7 @@ impl EntryService {
         let asked = asked
             .map(|entry| self.updated(permit, entry, mask))
             .collect();
-        let mut outcomes = self.propose_items(actor, None, asked, body).await?;
+        let mut outcomes = self.propose_items(proposer, None, asked, body).await?;
         for _ in 1..ATTEMPTS {
             let mut stale: Vec<(&mut ItemOutcome, &types::Entry)> = outcomes
                 .iter_mut()
@@ -357,7 +344,9 @@ impl EntryService {
             }
             let again = stale.iter().map(|(_, entry)| entry);
             let again = again.map(|entry| self.updated(permit, entry, mask));
-            let again = self.propose_items(actor, None, again.collect(), body).await;
+            let again = self
+                .propose_items(proposer, None, again.collect(), body)
+                .await;
             // If the retry fails, keep the previous outcomes; these items stay stale.
             let Ok(decided) = again else { break };
             for ((outcome, _), decided) in stale.iter_mut().zip(decided) {
@@ -391,17 +380,19 @@ impl EntryService {
         mask: Option<&types::EntryMask>,
     ) -> Result<update_entries::Update, ApiError> {
         let id = parse_id(&update.id)?;
-        let current = self
-            .0
-            .consensus
-            .read(|state| permit.view(state).entry(&id).cloned());
+        let current = self.0.consensus.read(|state| {
+            permit
+                .view(state)
+                .entry(&id)
+                .and_then(|_| state.entry_arc(&id))
+        });
         let current = current.ok_or_else(|| no_entry(&id))?;
         let mut entry = apply_entry_update(&current, update, mask)?;
         if entry.dns_names != current.dns_names {
             check_dns_names(&entry)?;
         }
         self.validate(&entry)?;
-        self.conceal(&mut entry);
+        self.hide_join_tokens(&mut entry);
         self.check_given_revision(&entry, &current, given_revision(update, mask))?;
         // If the entry changes before this command is applied, the update is rejected as stale and retried.
         Ok(update_entries::Update {
@@ -425,7 +416,7 @@ impl EntryService {
             return Ok(());
         };
         let mut same = current.clone();
-        self.conceal(&mut same);
+        self.hide_join_tokens(&mut same);
         if *wanted == same {
             return Ok(());
         }
@@ -436,7 +427,7 @@ impl EntryService {
         })
     }
 
-    fn conceal(&self, entry: &mut RegistrationEntry) {
+    fn hide_join_tokens(&self, entry: &mut RegistrationEntry) {
         self.0.consensus.read(|state| state.hide_join_tokens(entry));
     }
 
@@ -469,6 +460,15 @@ fn check_dns_names(entry: &RegistrationEntry) -> Result<(), ApiError> {
         return Err(ApiError::invalid("entry", problem));
     }
     Ok(())
+}
+
+/// Returns the origin that the request assigns to new entries, if any.
+fn parse_origin<T>(request: &Request<T>) -> Result<Option<EntryOrigin>, ApiError> {
+    let malformed = || ApiError::invalid(ORIGIN_HEADER, "is not 8 hexadecimal digits");
+    let value = request.metadata().get(ORIGIN_HEADER);
+    value
+        .map(|value| EntryOrigin::from_hex(value.as_bytes()).ok_or_else(malformed))
+        .transpose()
 }
 
 fn parse_id(text: &str) -> Result<EntryId, ApiError> {

@@ -6,17 +6,18 @@
 
 mod delegations;
 
+use mintmark_access::{Action, Caller, Permit};
 use mintmark_attestation::Verified;
 use mintmark_attestation::program_token::{
     ProgramTokenError, ProgramTokenEvidence, ProgramTokenVerifier,
 };
+use mintmark_governance::id_token::ProviderKeys;
+use mintmark_governance::token_issuer::{TokenIssuer, TokenPlatform};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
-use mintmark_identity::id_token::ProviderKeys;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::VerifiedCsr;
-use mintmark_identity::token_issuer::{TokenIssuer, TokenPlatform};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
@@ -24,15 +25,13 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_signer::issuance::subject::SvidSubject;
+use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use tonic::{Request, Response, Status};
 
-use crate::issuance::subject::SvidSubject;
 use crate::issuance::svid_requests::SvidRequestHandler;
-use crate::policy::{Action, Caller, Permit};
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::{FORMAT_WITHDRAWALS, State};
 
 /// Maximum selectors quoted in a rejection, to help an operator write the entry.
 const SELECTORS_IN_ERROR_MAX: usize = 16;
@@ -42,19 +41,9 @@ const AUDIENCES_MAX: usize = 16;
 /// Implements `mintmark.exchange.v1.Exchange`.
 #[derive(Debug, Clone)]
 pub struct ExchangeService {
-    guard: RequestGuard,
-    svid_requests: SvidRequestHandler,
-    verifier: ProgramTokenVerifier,
-}
-
-impl From<&ServerContext> for ExchangeService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            svid_requests: context.svid_requests.clone(),
-            verifier: ProgramTokenVerifier::new(&context.host),
-        }
-    }
+    pub guard: RequestGuard,
+    pub svid_requests: SvidRequestHandler,
+    pub verifier: ProgramTokenVerifier,
 }
 
 impl wire::exchange_server::Exchange for ExchangeService {
@@ -84,9 +73,7 @@ impl wire::exchange_server::Exchange for ExchangeService {
             issuer: Some(issuer.clone()),
             replace,
         });
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         let name = issuer.name.clone();
         let domain = self.trust_domain()?;
         let parent_id = SpiffeId::token_issuer_id(&domain, &name);
@@ -105,9 +92,7 @@ impl wire::exchange_server::Exchange for ExchangeService {
         let key = parse_idempotency_key(&request)?;
         let name = request.into_inner().name;
         let body = command::Body::RemoveTokenIssuer(RemoveTokenIssuer { name });
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         Ok(Response::new(wire::RemoveIssuerResponse {}))
     }
 
@@ -176,7 +161,7 @@ impl ExchangeService {
             let limit = AUDIENCES_MAX;
             return Err(ApiError::TooLarge { item_name, limit });
         }
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
         let slot = self.guard.admission.admit_enrolment(caller).await?;
         let csr = VerifiedCsr::verify(&request.csr).map_err(ApiError::Csr)?;
         slot.release_after_yield().await;

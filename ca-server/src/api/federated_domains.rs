@@ -2,15 +2,16 @@
 //!
 //! Every change goes through the log, and is only proposed once the cluster format shows that all servers support it.
 
+use mintmark_access::proposer::Proposer;
+use mintmark_federation::refresh::warn_about_dropped_keys;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::ids::parse_trust_domain;
-use mintmark_proto::mintmark::raft::v1::{Actor, PutFederation, RemoveFederation, command};
+use mintmark_proto::mintmark::raft::v1::{PutFederation, RemoveFederation, command};
 use mintmark_proto::spire::types;
+use mintmark_state::{FEDERATED_DOMAINS_MAX, State};
 
-use crate::federation::refresh::warn_about_dropped_keys;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FEDERATED_DOMAINS_MAX, State};
 
 /// Returns the status of a successful batch item.
 pub(super) fn ok_status() -> types::Status {
@@ -60,13 +61,13 @@ pub(super) fn parse_foreign_domain(
 /// Creates or updates a federation relationship.
 pub(super) async fn save_federation(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     federation: PutFederation,
 ) -> Result<(), ApiError> {
     let domain = TrustDomain::parse(&federation.trust_domain).ok();
     let domain = domain.filter(|_| !federation.bundle.is_empty());
     let body = command::Body::PutFederation(federation);
-    guard.propose(actor.clone(), body, None).await?;
+    guard.propose(proposer.clone(), body, None).await?;
     let stored = |state: &State| {
         state
             .federated_domain(domain.as_ref()?)?
@@ -82,7 +83,7 @@ pub(super) async fn save_federation(
 /// Removes a federation relationship.
 pub(super) async fn remove_federation(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     domain: &TrustDomain,
     only_if_unused: bool,
 ) -> Result<(), ApiError> {
@@ -91,7 +92,7 @@ pub(super) async fn remove_federation(
         only_unused: only_if_unused,
         ..RemoveFederation::default()
     });
-    guard.propose(actor.clone(), body, None).await.map(drop)
+    guard.propose(proposer.clone(), body, None).await.map(drop)
 }
 
 pub(super) fn bundle_not_found_error(domain: &TrustDomain) -> ApiError {

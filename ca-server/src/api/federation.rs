@@ -2,20 +2,19 @@
 //!
 //! Relationships are created through SPIRE's API (`trust_domain`, `bundle`).
 
+use mintmark_access::Action;
+use mintmark_federation::invitation::build_invitation;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile};
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use mintmark_state::{FederatedTrustDomain, State};
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{parse_foreign_domain, remove_federation};
 use super::filter::PageRequest;
-use crate::federation::invitation::build_invitation;
-use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::{FederatedTrustDomain, State};
 
 /// Implements `mintmark.federation.v1.Federation`.
 #[derive(Debug, Clone)]
@@ -23,15 +22,6 @@ pub struct FederationService {
     pub guard: RequestGuard,
     /// This server's bundle endpoint, if configured.
     pub bundle_endpoint: Option<BundleEndpoint>,
-}
-
-impl From<&ServerContext> for FederationService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            bundle_endpoint: context.bundle_endpoint.clone(),
-        }
-    }
 }
 
 impl wire::federation_server::Federation for FederationService {
@@ -84,7 +74,7 @@ impl wire::federation_server::Federation for FederationService {
         let action = Action::RemoveFederatedDomain;
         let (_, permit) = self.guard.authorize(&request, action).await?;
         let domain = parse_foreign_domain(&self.guard, &request.get_ref().trust_domain)?;
-        remove_federation(&self.guard, permit.actor(), &domain, false).await?;
+        remove_federation(&self.guard, &permit.proposer(), &domain, false).await?;
         let count = |state: &State| state.entries_federating_with(&domain).count();
         let entries = self.guard.consensus.read(count) as u64;
         Ok(Response::new(wire::RemoveDomainResponse { entries }))
@@ -127,17 +117,17 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
     use mintmark_identity::federation::EndpointUrl;
+    use mintmark_proto::code;
     use mintmark_proto::mintmark::federation::v1::federation_server::Federation as _;
     use tonic::Code;
 
     use super::*;
-    use crate::api::fixture::{TestServer, local_request};
-    use crate::code;
+    use crate::tests::fixture::{TestServer, local_request};
 
     #[tokio::test(start_paused = true)]
     async fn an_invitation_has_what_the_endpoint_is_recognised_by() {
         let server = Box::pin(TestServer::issuing(false)).await;
-        let mut service = FederationService::from(&server.context);
+        let mut service = server.services.federation.clone();
         let asked = || local_request(wire::GetInvitationRequest {});
         let refused = service.get_invitation(asked()).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -145,7 +135,7 @@ mod tests {
         assert!(refused.message().starts_with(&code), "{refused}");
 
         let id = "spiffe://example.org/spire/server";
-        let authorities = server.context.consensus.read(|state| {
+        let authorities = server.consensus.read(|state| {
             let bundle = state.trust_bundle().unwrap();
             let known = bundle.x509.iter().map(|one| one.certificate.clone());
             known.collect::<Vec<_>>()

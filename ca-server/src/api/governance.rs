@@ -1,25 +1,25 @@
 //! `mintmark.governance.v1`: operators and their role grants.
 //!
-//! Every change is proposed to the log, where `state::grants` or `state::operators` accepts or rejects it, and the
-//! response reflects the resulting state. Lists are paginated so that each page fits into one response.
+//! Every change is proposed to the log, where `mintmark_state::grants` or `mintmark_state::operators` accepts or
+//! rejects it, and the response reflects the resulting state. Lists are paginated so that each page fits into one
+//! response.
 
+use mintmark_access::{Action, Permit};
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::operator::{Operator, OperatorId};
 use mintmark_proto::mintmark::governance::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{
     EnableGovernance, EndGrant, PutGrant, SetOperatorState, command,
 };
 use mintmark_proto::mintmark::state::v1 as record;
+use mintmark_state::State;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::filter::PageRequest;
-use crate::policy::{Action, Permit};
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Approximate size limit of a page: half of the response limit.
 const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -29,12 +29,6 @@ const LISTED_ADMIN_IDS_MAX: usize = 100;
 /// Implements `mintmark.governance.v1.Governance`.
 #[derive(Debug, Clone)]
 pub struct GovernanceService(pub RequestGuard);
-
-impl From<&ServerContext> for GovernanceService {
-    fn from(context: &ServerContext) -> Self {
-        Self(context.guard.clone())
-    }
-}
 
 impl wire::governance_server::Governance for GovernanceService {
     async fn get_status(
@@ -58,7 +52,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let first = request.into_inner().first;
         let id = grant_id(first.as_ref())?;
         let body = command::Body::EnableGovernance(EnableGovernance { first });
-        self.0.propose(permit.actor().clone(), body, key).await?;
+        self.0.propose(permit.proposer(), body, key).await?;
         let first = Some(self.grant(&id)?);
         Ok(Response::new(wire::EnableResponse { first }))
     }
@@ -72,7 +66,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let grant = request.into_inner().grant;
         let id = grant_id(grant.as_ref())?;
         let body = command::Body::PutGrant(PutGrant { grant });
-        self.0.propose(permit.actor().clone(), body, key).await?;
+        self.0.propose(permit.proposer(), body, key).await?;
         let grant = Some(self.grant(&id)?);
         Ok(Response::new(wire::PutGrantResponse { grant }))
     }
@@ -103,7 +97,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let key = parse_idempotency_key(&request)?;
         let id = request.into_inner().id;
         let body = command::Body::EndGrant(EndGrant { id });
-        self.0.propose(permit.actor().clone(), body, key).await?;
+        self.0.propose(permit.proposer(), body, key).await?;
         Ok(Response::new(wire::EndGrantResponse {}))
     }
 
@@ -176,7 +170,7 @@ impl GovernanceService {
             id: operator.to_string(),
             suspended,
         });
-        self.0.propose(permit.actor().clone(), body, key).await?;
+        self.0.propose(permit.proposer(), body, key).await?;
         let stands = |state: &State| state.operator(&operator).map(Into::into);
         let gone = || ApiError::NotFound {
             item_name: format!("operator {operator}"),

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mintmark_access::{Action, Permit};
 use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_proto::mintmark::approval::v1::PrepareAuthority;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
@@ -14,15 +15,13 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use mintmark_proto::spire::localauthority as wire;
+use mintmark_signer::authority::rotation::AuthorityRotation;
+use mintmark_state::{State, missing_acknowledgements};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::authority::rotation::AuthorityRotation;
-use crate::policy::{Action, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::{State, missing_acknowledgements};
 
 /// How long activation waits for servers and agents that have not received the authority yet.
 const ACTIVATION_WAIT: Duration = Duration::from_secs(5);
@@ -36,15 +35,6 @@ const JWT: AuthorityKind = AuthorityKind::Jwt;
 pub struct LocalAuthorityService {
     pub guard: RequestGuard,
     pub rotation: AuthorityRotation,
-}
-
-impl From<&ServerContext> for LocalAuthorityService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            rotation: context.rotation.clone(),
-        }
-    }
 }
 
 /// The authorities of one kind, in SPIRE's slots.
@@ -131,9 +121,12 @@ impl LocalAuthorityService {
             return Ok(to_wire(prepared));
         }
         let asked_for = Allowed::PrepareAuthority(PrepareAuthority { kind: kind.into() });
-        let actor = permit.actor().clone();
-        let actor = self.guard.authorize_once(actor, asked_for).await?;
-        let id = self.rotation.prepare_authority(kind, actor).await?;
+        let proposer = permit.proposer();
+        let proposer = self.guard.authorize_once(proposer, asked_for).await?;
+        let id = self
+            .rotation
+            .prepare_authority(kind, proposer.actor)
+            .await?;
         self.found(&id)
     }
 
@@ -159,8 +152,8 @@ impl LocalAuthorityService {
             authority_id: id.to_owned(),
             ground: ground.into(),
         });
-        let actor = permit.actor().clone();
-        let proposed = self.guard.propose(actor, body, None).await;
+        let proposer = permit.proposer();
+        let proposed = self.guard.propose(proposer, body, None).await;
         let activated = self.found(id)?;
         let is_active = |state: &State| {
             let active = state.active_authority(kind);
@@ -219,12 +212,12 @@ impl LocalAuthorityService {
         if matches!(body, command::Body::RevokeAuthority(_)) && self.is_withdrawn(kind, id) {
             return self.found(id);
         }
-        let actor = permit.actor().clone();
+        let proposer = permit.proposer();
         let is_old = slots.old.iter().any(|old| old.id == id);
-        if !is_old && !self.guard.continues_approval_request(&actor, &body) {
+        if !is_old && !self.guard.continues_approval_request(&proposer, &body) {
             return Err(ApiError::invalid("authority_id", "is not an old one"));
         }
-        self.guard.propose(actor, body, None).await?;
+        self.guard.propose(proposer, body, None).await?;
         self.rotation.run_now();
         self.found(id)
     }
@@ -270,9 +263,9 @@ impl LocalAuthorityService {
             return Err(ApiError::invalid(FIELD, "signed no old authority"));
         }
         for old in below {
-            let actor = permit.actor().clone();
+            let proposer = permit.proposer();
             self.guard
-                .propose(actor, body(old.id.clone()), None)
+                .propose(proposer, body(old.id.clone()), None)
                 .await?;
         }
         self.rotation.run_now();

@@ -2,15 +2,14 @@
 //!
 //! A change lasts until the server exits or reloads its configuration.
 
+use mintmark_access::Action;
 use mintmark_proto::spire::logger as wire;
 use mintmark_proto::spire::types::{LogLevel, Logger};
 use mintmark_runtime::telemetry::{LevelFilter, LogControl};
 use tonic::{Request, Response, Status};
 
-use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
 
 /// Maps SPIRE's levels to those of `tracing`. SPIRE also has `panic` and `fatal`, which are treated as `error`.
 const LEVELS: [(LogLevel, LevelFilter, &str); 5] = [
@@ -24,12 +23,6 @@ const LEVELS: [(LogLevel, LevelFilter, &str); 5] = [
 /// Implements SPIRE's `Logger` service.
 #[derive(Debug, Clone)]
 pub struct LoggerService(pub RequestGuard);
-
-impl From<&ServerContext> for LoggerService {
-    fn from(context: &ServerContext) -> Self {
-        Self(context.guard.clone())
-    }
-}
 
 fn process_log() -> Result<&'static LogControl, ApiError> {
     LogControl::global().ok_or(ApiError::NotReady("this process writes no log of its own"))

@@ -6,10 +6,12 @@
 
 mod epoch_conflict;
 pub mod framing;
+pub mod resume;
 mod stream;
 
 use std::sync::Arc;
 
+use mintmark_access::{Action, Caller};
 use mintmark_attestation::registry::Attestors;
 use mintmark_audit::published::{PublishedLog, TileError};
 use mintmark_identity::entry::EntryId;
@@ -20,23 +22,20 @@ use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
 use mintmark_runtime::grpc::ConnectionInfo;
 use mintmark_runtime::metrics::svids::SvidKind;
 use mintmark_runtime::task::Tasks;
-use mintmark_vault::keyring::Keyring;
+use mintmark_signer::issuance::batch::LeafPosition;
+use mintmark_signer::issuance::release::SignedX509;
+use mintmark_signer::{AuditLogKey, StatementSigner};
+use mintmark_state::FORMAT_RELEASE_0_3;
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::Span;
 
-use super::resume::ResumeNonces;
-use crate::authority::statement::{StatementCache, StatementDraft};
+use self::resume::ResumeNonces;
 use crate::fanout::{PushStreams, update};
-use crate::issuance::batch::LeafPosition;
-use crate::issuance::release::SignedX509;
 use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
-use crate::policy::{Action, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::stream_caller::StreamCaller;
-use crate::server_context::ServerContext;
-use crate::state::FORMAT_WITHDRAWALS;
 
 /// Maximum length of a statement nonce.
 const NONCE_MAX: usize = 64;
@@ -47,32 +46,17 @@ pub struct MintmarkAgentService {
     pub guard: RequestGuard,
     pub attestors: Attestors,
     pub svid_requests: SvidRequestHandler,
-    pub keyring: Arc<Keyring>,
+    pub statements: StatementSigner,
+    /// Generates the log key of the next epoch if an epoch number was reused.
+    pub log_key: AuditLogKey,
     pub push_streams: PushStreams,
     /// Cancelling these tasks ends the push streams.
     pub tasks: Tasks,
     /// Outstanding nonces of resuming agents.
     pub nonces: Arc<ResumeNonces>,
-    /// The shared statement, for agents that save one.
-    pub statement_cache: Arc<StatementCache>,
+
     /// The audit log, as covered by signed checkpoints.
     pub published_log: PublishedLog,
-}
-
-impl From<&ServerContext> for MintmarkAgentService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            attestors: context.attestors.clone(),
-            svid_requests: context.svid_requests.clone(),
-            keyring: context.keyring.clone(),
-            push_streams: context.push_streams.clone(),
-            tasks: context.tasks.clone(),
-            nonces: Arc::default(),
-            statement_cache: Arc::default(),
-            published_log: context.into(),
-        }
-    }
 }
 
 impl wire::agent_server::Agent for MintmarkAgentService {
@@ -98,17 +82,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         // Do this first, so that the response includes the recovered authorities.
         self.begin_next_epoch_on_conflict(known.as_ref()).await;
         self.guard.readmit_authorities(known.as_ref()).await;
-        let (now, node_id) = (self.guard.host.clock.now(), self.keyring.node_id());
-        let is_shared = nonce.is_empty();
-        let draft = self
-            .guard
-            .consensus
-            .read(|state| StatementDraft::from_state(state, node_id, nonce, now));
-        let draft = draft.map_err(ApiError::Keyring)?;
-        let signed = match is_shared {
-            true => self.statement_cache.sign(draft, &self.keyring),
-            false => draft.sign(&self.keyring),
-        };
+        let signed = self.statements.sign(nonce);
         if let Some(slot) = slot {
             slot.release_after_yield().await;
         }
@@ -215,7 +189,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let (_, permit) = self.guard.authorize(&request, Action::IssueJwt).await?;
         let request = request.get_ref();
         if !request.on_behalf_of.is_empty() {
-            self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+            self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
         }
         let wanted = RequestedEntry {
             on_behalf_of: &request.on_behalf_of,

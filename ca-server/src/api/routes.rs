@@ -1,10 +1,10 @@
 //! The table of all gRPC services, and their routes.
 //!
 //! The TCP listener and the admin socket offer the same services with the same message limits, including reflection and
-//! health. Every offered method has an action in `policy::roles`. Clients without a certificate have lower limits
-//! (`mintmark_runtime::grpc::AnonymousClientLimits`).
+//! health. Every offered method has an action in `mintmark_access::roles`. Clients without a certificate have lower
+//! limits (`mintmark_runtime::grpc::AnonymousClientLimits`).
 
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::from_fn_with_state;
 use mintmark_proto::descriptors;
 use mintmark_proto::mintmark::agent::v1::agent_server::{
     AgentServer as MintmarkAgentServer, SERVICE_NAME as MINTMARK_AGENT,
@@ -67,8 +67,6 @@ use super::secrets::SecretsService;
 use super::sign_in::SignInService;
 use super::svid::SvidService;
 use super::trust_domain::TrustDomainService;
-use crate::request::approval::with_approval_headers;
-use crate::server_context::ServerContext;
 
 /// Maximum request size: 500 CSRs with ample room.
 pub const API_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -79,7 +77,7 @@ pub const API_RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Defines the service table: each service's name, implementation, action prefix, and request and response size limits.
 macro_rules! services {
-    ($($name:ident: $server:ident($service:ident), $actions:literal, $request:ident, $response:ident;)*) => {
+    ($($name:ident: $server:ident($field:ident: $service:ident), $actions:literal, $request:ident, $response:ident;)*) => {
         /// The service names used by health and reflection.
         const SERVICE_NAMES: &[&str] = &[$($name),*];
 
@@ -87,10 +85,16 @@ macro_rules! services {
         #[cfg(test)]
         const ACTIONS: &[(&str, &str)] = &[$(($name, $actions)),*];
 
-        fn offered(parts: &ServerContext) -> Routes {
+        /// The implementation of every service.
+        #[derive(Debug, Clone)]
+        pub struct Services {
+            $(pub $field: $service,)*
+        }
+
+        fn offered(services: Services) -> Routes {
             let mut routes = Routes::builder();
             $(routes.add_service(
-                $server::new($service::from(parts))
+                $server::new(services.$field)
                     .max_decoding_message_size($request)
                     .max_encoding_message_size($response),
             );)*
@@ -100,39 +104,38 @@ macro_rules! services {
 }
 
 services! {
-    AGENT: AgentServer(AgentService), "agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    ENTRY: EntryServer(EntryService), "entry.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    BUNDLE: BundleServer(BundleService), "bundle.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SVID: SvidServer(SvidService), "svid.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    MINTMARK_AGENT: MintmarkAgentServer(MintmarkAgentService), "mintmark.agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    CLUSTER: ClusterServer(ClusterService), "mintmark.cluster.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    AUDIT: AuditServer(AuditService), "mintmark.audit.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    COMPLIANCE: ComplianceServer(ComplianceService), "mintmark.compliance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    EXCHANGE: ExchangeServer(ExchangeService), "mintmark.exchange.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    GOVERNANCE: GovernanceServer(GovernanceService), "mintmark.governance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    APPROVALS: ApprovalsServer(ApprovalService), "mintmark.approval.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    TRUST_DOMAIN: TrustDomainServer(TrustDomainService), "trustdomain.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    LOCAL_AUTHORITY: LocalAuthorityServer(LocalAuthorityService), "localauthority.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    LOGGER: LoggerServer(LoggerService), "logger.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    DEBUG: DebugServer(DebugService), "debug.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    FEDERATION: FederationServer(FederationService), "mintmark.federation.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SECRETS: SecretsServer(SecretsService), "mintmark.secrets.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
-    SIGN_IN: SignInServer(SignInService), "mintmark.signin.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    AGENT: AgentServer(agent: AgentService), "agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    ENTRY: EntryServer(entry: EntryService), "entry.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    BUNDLE: BundleServer(bundle: BundleService), "bundle.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    SVID: SvidServer(svid: SvidService), "svid.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    MINTMARK_AGENT: MintmarkAgentServer(mintmark_agent: MintmarkAgentService), "mintmark.agent.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    CLUSTER: ClusterServer(cluster: ClusterService), "mintmark.cluster.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    AUDIT: AuditServer(audit: AuditService), "mintmark.audit.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    COMPLIANCE: ComplianceServer(compliance: ComplianceService), "mintmark.compliance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    EXCHANGE: ExchangeServer(exchange: ExchangeService), "mintmark.exchange.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    GOVERNANCE: GovernanceServer(governance: GovernanceService), "mintmark.governance.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    APPROVALS: ApprovalsServer(approvals: ApprovalService), "mintmark.approval.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    TRUST_DOMAIN: TrustDomainServer(trust_domain: TrustDomainService), "trustdomain.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    LOCAL_AUTHORITY: LocalAuthorityServer(local_authority: LocalAuthorityService), "localauthority.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    LOGGER: LoggerServer(logger: LoggerService), "logger.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    DEBUG: DebugServer(debug: DebugService), "debug.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    FEDERATION: FederationServer(federation: FederationService), "mintmark.federation.", API_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    SECRETS: SecretsServer(secrets: SecretsService), "mintmark.secrets.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
+    SIGN_IN: SignInServer(sign_in: SignInService), "mintmark.signin.", SIGN_IN_REQUEST_BYTES_MAX, API_RESPONSE_BYTES_MAX;
 }
 
 /// Builds the routes and their health handle, which initially reports them as not serving.
 ///
 /// # Errors
 /// Returns a [`ReflectionError`] if reflection cannot be set up.
-pub fn build_routes(context: &ServerContext) -> Result<(Routes, ServiceHealth), ReflectionError> {
-    let (routes, health) = with_health(offered(context), SERVICE_NAMES);
+pub fn build_routes(services: Services) -> Result<(Routes, ServiceHealth), ReflectionError> {
+    let push_service = services.mintmark_agent.clone();
+    let (routes, health) = with_health(offered(services), SERVICE_NAMES);
     let sets = [descriptors::SPIRE_SERVER_API, descriptors::MINTMARK];
     let routes = with_reflection(routes, &sets, SERVICE_NAMES)?;
-    let in_its_name = from_fn_with_state(RequestLog::default(), with_request_log);
-    let routes = with_push_stream(routes.into_axum_router(), context.into())
-        .layer(from_fn(with_approval_headers));
-    let named = routes.layer(in_its_name);
-    Ok((Routes::from(named), health))
+    let request_log = from_fn_with_state(RequestLog::default(), with_request_log);
+    let routes = with_push_stream(routes.into_axum_router(), push_service);
+    Ok((Routes::from(routes.layer(request_log)), health))
 }
 
 #[cfg(test)]
@@ -141,16 +144,15 @@ mod tests {
 
     use std::collections::BTreeSet;
 
+    use mintmark_access::Action;
     use prost::Message as _;
     use prost_types::FileDescriptorSet;
-
     use tonic_health::pb::HealthCheckRequest;
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
 
     use super::*;
-    use crate::api::fixture::TestServer;
-    use crate::policy::Action;
+    use crate::tests::fixture::TestServer;
 
     /// Methods that need no permission, because they only point to an alternative or return nothing.
     const WITHOUT_RIGHTS: [&str; 11] = [
@@ -191,7 +193,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_server_says_that_it_is_ready_only_when_it_was_told() {
         let fixture = TestServer::new().await;
-        let (routes, health) = build_routes(&fixture.context).unwrap();
+        let (routes, health) = build_routes(*fixture.services).unwrap();
         let is_ready = async || {
             let mut client = HealthClient::new(routes.clone());
             let answer = client.check(HealthCheckRequest::default()).await.unwrap();

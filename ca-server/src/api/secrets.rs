@@ -2,27 +2,24 @@
 //!
 //! A value is encrypted before it is proposed to the log, and is released only after the audit event for the release is
 //! committed. An agent that already has the current version receives no value and causes no event. The access rules are
-//! in `state::secrets`; the agent attests the workload.
+//! in `mintmark_state::secrets`; the agent attests the workload.
 
-use std::sync::Arc;
-
+use mintmark_access::Action;
+use mintmark_access::proposer::Proposer;
+use mintmark_governance::workload_secret::{SECRET_VALUE_MAX, SecretName};
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::secret::SecretBytes;
-use mintmark_identity::workload_secret::{SECRET_VALUE_MAX, SecretName, secret_vault_record_name};
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, ChangeSecretAccess, CreateSecret, DeleteSecret, Refusal, ReleaseSecret, UpdateSecret,
-    command,
+    ChangeSecretAccess, CreateSecret, DeleteSecret, Refusal, ReleaseSecret, UpdateSecret, command,
 };
 use mintmark_proto::mintmark::secrets::v1 as wire;
 use mintmark_proto::mintmark::state::v1::VaultRecord;
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
+use mintmark_signer::{SealedSecret, SecretVault};
+use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use tonic::{Request, Response, Status};
 
-use crate::policy::Action;
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::{RequestGuard, check_accepted, parse_idempotency_key};
-use crate::server_context::ServerContext;
-use crate::state::{FORMAT_WITHDRAWALS, State};
 
 /// Maximum number of entries that an agent may list for one workload.
 const ENTRIES_MAX: usize = 1_000;
@@ -33,16 +30,7 @@ const ATTEMPTS: usize = 3;
 #[derive(Debug, Clone)]
 pub struct SecretsService {
     pub guard: RequestGuard,
-    pub keyring: Arc<Keyring>,
-}
-
-impl From<&ServerContext> for SecretsService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            keyring: context.keyring.clone(),
-        }
-    }
+    pub vault: SecretVault,
 }
 
 impl wire::secrets_server::Secrets for SecretsService {
@@ -67,9 +55,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         });
         let value = Some(value);
         let body = command::Body::CreateSecret(CreateSecret { secret, value });
-        self.guard
-            .propose(permit.actor().clone(), body, None)
-            .await?;
+        self.guard.propose(permit.proposer(), body, None).await?;
         let secret = Some(self.find(&name)?);
         Ok(Response::new(wire::CreateSecretResponse { secret }))
     }
@@ -79,7 +65,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::UpdateSecretRequest>,
     ) -> Result<Response<wire::UpdateSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::UpdateSecret).await?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
         let asked = request.into_inner();
         let name = parse_name(&asked.name)?;
         if asked.value.is_none() && asked.owner.is_none() && asked.rotate_every_seconds.is_none() {
@@ -88,7 +74,7 @@ impl wire::secrets_server::Secrets for SecretsService {
                 "is missing, and nothing else is changed",
             ))?;
         }
-        self.update(permit.actor(), &name, &asked).await?;
+        self.update(&permit.proposer(), &name, &asked).await?;
         let secret = Some(self.find(&name)?);
         Ok(Response::new(wire::UpdateSecretResponse { secret }))
     }
@@ -101,9 +87,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         let key = parse_idempotency_key(&request)?;
         let name = request.into_inner().name;
         let body = command::Body::DeleteSecret(DeleteSecret { name });
-        self.guard
-            .propose(permit.actor().clone(), body, key)
-            .await?;
+        self.guard.propose(permit.proposer(), body, key).await?;
         Ok(Response::new(wire::DeleteSecretResponse {}))
     }
 
@@ -131,7 +115,7 @@ impl wire::secrets_server::Secrets for SecretsService {
             entry_id,
             allow: true,
         };
-        let secret = Some(self.change_access(permit.actor(), change, key).await?);
+        let secret = Some(self.change_access(&permit.proposer(), change, key).await?);
         Ok(Response::new(wire::AllowEntryResponse { secret }))
     }
 
@@ -150,7 +134,7 @@ impl wire::secrets_server::Secrets for SecretsService {
             entry_id,
             allow: false,
         };
-        let secret = Some(self.change_access(permit.actor(), change, key).await?);
+        let secret = Some(self.change_access(&permit.proposer(), change, key).await?);
         Ok(Response::new(wire::WithdrawEntryResponse { secret }))
     }
 
@@ -159,9 +143,9 @@ impl wire::secrets_server::Secrets for SecretsService {
         request: Request<wire::ReadSecretRequest>,
     ) -> Result<Response<wire::ReadSecretResponse>, Status> {
         let (_, permit) = self.guard.authorize(&request, Action::ReadSecret).await?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
         let name = parse_name(&request.get_ref().name)?;
-        let (version, value) = self.release(permit.actor(), &name, None, None).await?;
+        let (version, value) = self.release(&permit.proposer(), &name, None, None).await?;
         let value = value.map(|value| value.expose().to_vec());
         Ok(Response::new(wire::ReadSecretResponse {
             value: value.unwrap_or_default(),
@@ -175,7 +159,7 @@ impl wire::secrets_server::Secrets for SecretsService {
     ) -> Result<Response<wire::FetchSecretResponse>, Status> {
         let (caller, permit) = self.guard.authorize(&request, Action::FetchSecret).await?;
         self.guard.rate_limit_report(&caller)?;
-        self.guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+        self.guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
         let wire::FetchSecretRequest {
             name,
             entry_ids,
@@ -191,7 +175,8 @@ impl wire::secrets_server::Secrets for SecretsService {
             .collect::<Result<_, _>>()
             .map_err(|error| ApiError::invalid("entry_ids", error))?;
         permit.agent().ok_or_else(missing_agent_error)?;
-        let released = self.release(permit.actor(), &name, Some(&entry_ids), known);
+        let proposer = permit.proposer();
+        let released = self.release(&proposer, &name, Some(&entry_ids), known);
         let released = released.await.inspect_err(|error| {
             if matches!(error, ApiError::Refused { .. }) {
                 self.guard.record_refused_secret(&caller);
@@ -209,7 +194,7 @@ impl wire::secrets_server::Secrets for SecretsService {
 impl SecretsService {
     async fn update(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         name: &SecretName,
         asked: &wire::UpdateSecretRequest,
     ) -> Result<(), ApiError> {
@@ -226,7 +211,7 @@ impl SecretsService {
                 owner: asked.owner.clone(),
                 rotate_every_seconds: asked.rotate_every_seconds,
             });
-            match self.guard.propose(actor.clone(), body, None).await {
+            match self.guard.propose(proposer.clone(), body, None).await {
                 Err(error) if is_stale(&error) && attempts.next().is_some() => {}
                 proposed => return proposed.map(drop),
             }
@@ -235,13 +220,13 @@ impl SecretsService {
 
     async fn change_access(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         change: ChangeSecretAccess,
         key: Option<[u8; 16]>,
     ) -> Result<wire::Secret, ApiError> {
         let name = parse_name(&change.name)?;
         let body = command::Body::ChangeSecretAccess(change);
-        self.guard.propose(actor.clone(), body, key).await?;
+        self.guard.propose(proposer.clone(), body, key).await?;
         self.find(&name)
     }
 
@@ -268,40 +253,27 @@ impl SecretsService {
             let (item_name, limit) = ("the value", SECRET_VALUE_MAX);
             return Err(ApiError::TooLarge { item_name, limit });
         }
-        let node_id = self.keyring.node_id();
-        let keys = self.guard.consensus.read(|state| {
-            let wrapped = state.wrapped_data_key(node_id).cloned();
-            Some((state.cluster_id()?, wrapped?))
-        });
-        let (cluster_id, wrapped) = keys.ok_or(KeyringError::NoWrappedDataKey)?;
-        let sealed = self.keyring.seal_record(
-            &cluster_id,
-            &wrapped,
-            &secret_vault_record_name(name, version),
-            value.expose(),
-            &*self.guard.host.entropy,
-        );
-        Ok(sealed?)
+        Ok(self.vault.seal(name, version, &value)?)
     }
 
     /// Looks up the value, provided that one of these entries grants it to a workload of the calling agent.
     async fn find_for_workload(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         name: &SecretName,
         entry_ids: &[EntryId],
     ) -> Result<SealedValue, ApiError> {
-        let (now, node_id) = (self.guard.host.clock.now(), self.keyring.node_id());
+        let now = self.guard.host.clock.now();
         let find = |state: &State| {
-            let agent = actor.spiffe_id.parse().ok();
+            let agent = proposer.actor.spiffe_id.parse().ok();
             let entry =
                 agent.and_then(|agent| state.find_entry_with_secret(name, &agent, entry_ids, now));
             let entry = entry.ok_or_else(|| ApiError::Refused {
                 kind: Refusal::NotAuthorized,
                 detail: format!("no entry of this workload has a secret {name}"),
             })?;
-            let found = SealedValue::find(state, node_id, name, entry.to_string())?;
-            check_accepted(&state.precheck_command(actor, &found.command(), now))?;
+            let found = SealedValue::find(state, &self.vault, name, entry.to_string())?;
+            check_accepted(&state.precheck_command(&proposer.actor, &found.command(), now))?;
             Ok(found)
         };
         let consensus = &self.guard.consensus;
@@ -320,7 +292,7 @@ impl SecretsService {
     /// could not perform.
     async fn release(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         name: &SecretName,
         entry_ids: Option<&[EntryId]>,
         known: Option<wire::SecretVersion>,
@@ -328,16 +300,16 @@ impl SecretsService {
         let mut attempts = 1..ATTEMPTS;
         loop {
             let found = match entry_ids {
-                Some(entry_ids) => self.find_for_workload(actor, name, entry_ids).await?,
-                None => self.find_for_person(name)?,
+                Some(entry_ids) => self.find_for_workload(proposer, name, entry_ids).await?,
+                None => self.find_for_operator(name)?,
             };
             if known == Some(found.version) {
                 return Ok((found.version, None));
             }
-            let value = self.keyring.open_record(&found.record)?;
+            let value = self.vault.open(&found.record)?;
             match self
                 .guard
-                .propose(actor.clone(), found.command(), None)
+                .propose(proposer.clone(), found.command(), None)
                 .await
             {
                 Err(error) if is_stale(&error) && attempts.next().is_some() => {}
@@ -349,9 +321,8 @@ impl SecretsService {
         }
     }
 
-    fn find_for_person(&self, name: &SecretName) -> Result<SealedValue, ApiError> {
-        let node_id = self.keyring.node_id();
-        let find = |state: &State| SealedValue::find(state, node_id, name, String::new());
+    fn find_for_operator(&self, name: &SecretName) -> Result<SealedValue, ApiError> {
+        let find = |state: &State| SealedValue::find(state, &self.vault, name, String::new());
         self.guard.consensus.read(find)
     }
 }
@@ -360,7 +331,7 @@ impl SecretsService {
 struct SealedValue {
     name: SecretName,
     version: wire::SecretVersion,
-    record: SealedRecord,
+    record: SealedSecret,
     /// Empty if the caller is an operator.
     entry_id: String,
 }
@@ -368,21 +339,21 @@ struct SealedValue {
 impl SealedValue {
     fn find(
         state: &State,
-        node_id: u64,
+        vault: &SecretVault,
         name: &SecretName,
         entry_id: String,
     ) -> Result<Self, ApiError> {
         let secret = state.secret(name).ok_or_else(|| ApiError::NotFound {
             item_name: format!("secret {name}"),
         })?;
-        let record = secret_vault_record_name(name, secret.version);
+
         Ok(Self {
             name: name.clone(),
             version: wire::SecretVersion {
                 number: secret.version,
                 changed_at_ms: secret.changed_at.unix_millis(),
             },
-            record: SealedRecord::find(state, node_id, &record)?,
+            record: vault.find(state, name, secret.version)?,
             entry_id,
         })
     }

@@ -1,49 +1,36 @@
 //! Operator sign-in and API key management.
 //!
-//! A session can only be started from a `VerifiedSignIn` (see `verifier`). `policy` defines what operators may do.
+//! A session can only be started from a `VerifiedSignIn` (see `verifier`). `mintmark_access` defines what operators may
+//! do.
 
 mod api_keys;
 mod operator_names;
 mod session;
-mod verifier;
+pub mod verifier;
 mod who_am_i;
 
-use std::sync::Arc;
-
+use mintmark_access::proposer::Proposer;
+use mintmark_access::{Action, Caller, CallerIdentity, Permit};
 use mintmark_attestation::operator::SignInError;
 use mintmark_proto::mintmark::raft::v1::{Actor, EndSession, command};
 use mintmark_proto::mintmark::signin::v1 as wire;
-use mintmark_vault::keyring::Keyring;
+use mintmark_signer::OperatorNames;
 use tonic::{Request, Response, Status};
 
 use self::verifier::{SignInVerifier, VerifiedSignIn};
 use crate::config::checked::SignInSettings;
 use crate::issuance::svid_requests::SvidRequestHandler;
-use crate::policy::{Action, Caller, CallerIdentity, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
 
 /// Implements `mintmark.signin.v1.SignIn`.
 #[derive(Debug, Clone)]
 pub struct SignInService {
-    guard: RequestGuard,
-    svid_requests: SvidRequestHandler,
-    keyring: Arc<Keyring>,
-    verifier: SignInVerifier,
-    settings: SignInSettings,
-}
-
-impl From<&ServerContext> for SignInService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            svid_requests: context.svid_requests.clone(),
-            keyring: Arc::clone(&context.keyring),
-            verifier: context.into(),
-            settings: context.sign_in.clone(),
-        }
-    }
+    pub guard: RequestGuard,
+    pub svid_requests: SvidRequestHandler,
+    pub names: OperatorNames,
+    pub verifier: SignInVerifier,
+    pub settings: SignInSettings,
 }
 
 impl wire::sign_in_server::SignIn for SignInService {
@@ -106,7 +93,7 @@ impl wire::sign_in_server::SignIn for SignInService {
         &self,
         request: Request<wire::SignOutRequest>,
     ) -> Result<Response<wire::SignOutResponse>, Status> {
-        let (caller, _) = self.guard.authorize(&request, Action::SignOut).await?;
+        let (caller, permit) = self.guard.authorize(&request, Action::SignOut).await?;
         // A caller who has signed out has no session to end.
         let own = match caller.identity() {
             CallerIdentity::Svid {
@@ -120,10 +107,13 @@ impl wire::sign_in_server::SignIn for SignInService {
         let (id, key, operator) = own
             .ok_or(SignInError::SessionEnded)
             .map_err(ApiError::from)?;
-        let actor = Actor::operator(id.to_string(), key.as_ref());
+        let proposer = Proposer {
+            actor: Actor::operator(id.to_string(), key.as_ref()),
+            ..permit.proposer()
+        };
         let id = operator.to_string();
         let body = command::Body::EndSession(EndSession { id });
-        self.guard.propose(actor, body, None).await?;
+        self.guard.propose(proposer, body, None).await?;
         Ok(Response::new(wire::SignOutResponse {}))
     }
 
@@ -132,7 +122,7 @@ impl wire::sign_in_server::SignIn for SignInService {
         request: Request<wire::WhoAmIRequest>,
     ) -> Result<Response<wire::WhoAmIResponse>, Status> {
         let (caller, _) = self.guard.authorize(&request, Action::WhoAmI).await?;
-        let answer = who_am_i::describe_caller(&self.guard, &self.keyring, &caller);
+        let answer = who_am_i::describe_caller(&self.guard, &self.names, &caller);
         Ok(Response::new(answer))
     }
 
@@ -141,7 +131,11 @@ impl wire::sign_in_server::SignIn for SignInService {
         request: Request<wire::ListNamesRequest>,
     ) -> Result<Response<wire::ListNamesResponse>, Status> {
         let _permit = self.guard.authorize(&request, Action::ListNames).await?;
-        let names = operator_names::all_operator_names(&self.guard, &self.keyring)?;
+        let names = self.names.all().map_err(ApiError::from)?;
+        let names = names
+            .into_iter()
+            .map(|(id, name)| (id.to_string(), name))
+            .collect();
         Ok(Response::new(wire::ListNamesResponse { names }))
     }
 
@@ -203,9 +197,9 @@ impl SignInService {
         permit: Permit,
         verified_sign_in: VerifiedSignIn,
     ) -> Result<Response<wire::Session>, Status> {
-        let (guard, keyring, requests) = (&self.guard, &self.keyring, &self.svid_requests);
+        let (guard, names, requests) = (&self.guard, &self.names, &self.svid_requests);
         let started =
-            session::start_session(guard, keyring, requests, caller, permit, verified_sign_in);
+            session::start_session(guard, names, requests, caller, permit, verified_sign_in);
         Ok(Response::new(started.await?))
     }
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mintmark_access::Action;
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
@@ -12,34 +13,22 @@ use mintmark_identity::svid::x509::VerifiedCsr;
 use mintmark_proto::convert::svid::{JwtSvidRecord, X509SvidRecord};
 use mintmark_proto::mintmark::approval::v1::MintSvid;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
-use mintmark_proto::spire::svid as wire;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{svid as wire, types};
 use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_signer::issuance::release::{SignedJwt, SignedX509};
+use mintmark_signer::issuance::subject::SvidSubject;
 use tonic::{Request, Response, Status};
 
-use crate::issuance::release::{SignedJwt, SignedX509};
-use crate::issuance::subject::SvidSubject;
 use crate::issuance::svid_requests::{RequestedEntry, SvidRequestHandler};
-use crate::policy::Action;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
 
 /// Implements SPIRE's `SVID` service.
 #[derive(Debug, Clone)]
 pub struct SvidService {
     pub guard: RequestGuard,
     pub svid_requests: SvidRequestHandler,
-}
-
-impl From<&ServerContext> for SvidService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            svid_requests: context.svid_requests.clone(),
-        }
-    }
 }
 
 impl wire::svid_server::Svid for SvidService {

@@ -1,14 +1,16 @@
 //! SPIRE's `TrustDomain` service: federation relationships and their bundle endpoints.
 //!
 //! A batch returns one result per item, in order. Deleting a relationship also deletes its bundle. Fetching is in
-//! `crate::federation`, and bundles without an endpoint are managed through `bundle`.
+//! `mintmark_federation`, and bundles without an endpoint are managed through `bundle`.
 
+use mintmark_access::{Action, Permit};
+use mintmark_federation::refresh::BundleRefresher;
 use mintmark_identity::bundle::Bundle;
 use mintmark_proto::convert::federation::{endpoint_from_spire, relationship_to_spire};
 use mintmark_proto::mintmark::raft::v1::PutFederation;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
-use mintmark_proto::spire::trustdomain as wire;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{trustdomain as wire, types};
+use mintmark_state::{FederatedTrustDomain, State};
 use tonic::{Request, Response, Status};
 
 use super::federated_domains::{
@@ -16,12 +18,8 @@ use super::federated_domains::{
     remove_federation, save_federation,
 };
 use super::filter::PageRequest;
-use crate::federation::refresh::BundleRefresher;
-use crate::policy::{Action, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::{FederatedTrustDomain, State};
 
 type Mask<'a> = Option<&'a types::FederationRelationshipMask>;
 
@@ -30,15 +28,6 @@ type Mask<'a> = Option<&'a types::FederationRelationshipMask>;
 pub struct TrustDomainService {
     pub guard: RequestGuard,
     pub bundle_refresher: BundleRefresher,
-}
-
-impl From<&ServerContext> for TrustDomainService {
-    fn from(context: &ServerContext) -> Self {
-        Self {
-            guard: context.guard.clone(),
-            bundle_refresher: context.bundle_refresher.clone(),
-        }
-    }
 }
 
 impl wire::trust_domain_server::TrustDomain for TrustDomainService {
@@ -225,7 +214,7 @@ impl TrustDomainService {
             condition: condition.into(),
             ..PutFederation::default()
         };
-        save_federation(&self.guard, permit.actor(), wanted).await?;
+        save_federation(&self.guard, &permit.proposer(), wanted).await?;
         self.shown(domain.as_str(), output)
     }
 
@@ -234,7 +223,7 @@ impl TrustDomainService {
         let has_endpoint = |state: &State| state.federated_domain(&domain)?.endpoint().map(drop);
         let endpoint = self.guard.consensus.read(has_endpoint);
         endpoint.ok_or_else(|| relationship_not_found_error(&domain))?;
-        remove_federation(&self.guard, permit.actor(), &domain, false).await
+        remove_federation(&self.guard, &permit.proposer(), &domain, false).await
     }
 }
 

@@ -7,37 +7,46 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
+use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::{AuditLog, checkpoint, web, witnesses};
+use mintmark_backup::schedule::run_scheduled_backups;
 use mintmark_consensus::Consensus;
+use mintmark_federation::configured::begin_configured_federations;
+use mintmark_federation::endpoint::{BundleEndpointServer, describe_endpoint};
+use mintmark_kubernetes::publication::job::start_publication;
+use mintmark_kubernetes::{PodIssuer, run_while_leading, start_controllers};
+use mintmark_pages::{PageAccess, StatusSources, approval_router, status_page_router};
 use mintmark_runtime::drain::{DrainWatch, drain};
+use mintmark_runtime::host::Host;
+use mintmark_runtime::kubernetes::KubernetesClient;
 use mintmark_runtime::readiness::Readiness;
 use mintmark_runtime::task::Tasks;
-use mintmark_vault::kek::KekError;
+use mintmark_signer::Vault;
+use mintmark_signer::authority::upstream::watch::watch_upstream;
+use mintmark_signer::kek::KekError;
 use tokio::sync::mpsc;
 
+use super::approval_gate::GuardedApprovals;
+use super::components::{Components, ServerResources, ServiceSettings};
 use super::error::StartError;
+use super::gauges::GaugeSampler;
+use super::identity_files::IdentityFiles;
 use super::jobs::OwnServerRecord;
 use super::listeners::{ClientListeners, ServeOptions, api_tls};
-use super::own_svid_renewal;
+use super::own_svid_renewal::keep_own_svid_fresh;
 use super::peer_credentials::update_peer_credentials;
+use super::peer_tls::PeerTls;
 use super::startup::ServerStartup;
 use super::{RunningServer, detection, jobs, sinks};
+use crate::api::cluster::status::StatusReader;
 use crate::api::routes::build_routes;
-use crate::approval_page::approval_router;
-use crate::authority::upstream::{UpstreamSetting, watch};
-use crate::backup::schedule;
-use crate::cluster::{format, other_epochs, reconcile};
-use crate::config::Config;
-use crate::federation::configured::begin_configured_federations;
-use crate::federation::endpoint::{describe_endpoint, start_bundle_endpoint};
-use crate::federation::settings::BundleEndpointConfig;
-use crate::health;
+use crate::cluster::other_epochs::watch_for_other_epochs;
+use crate::cluster::surplus_servers::ServerPodReconciler;
+use crate::cluster::{format, reconcile};
+use crate::config::{Config, ListenConfig};
+use crate::health::HealthReporter;
 use crate::openid::spawn_openid_listener;
-use crate::publication::job::start_publication;
-use crate::server_context::{ServerContext, ServerResources};
-use crate::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
-use crate::status_page;
 
 impl ServerStartup {
     /// Starts the jobs and the listeners.
@@ -49,7 +58,7 @@ impl ServerStartup {
         let Self {
             host,
             config,
-            identity_files: place,
+            identity_files,
             vault,
             peers,
             mut listeners,
@@ -57,12 +66,11 @@ impl ServerStartup {
             ..
         } = self;
         let (trigger, watch) = drain();
-        let serving = Tasks::new();
         let readiness = Readiness::new();
         let http_address = listeners.http_address();
         let openid_listener = listeners.take_openid_listener();
         let bundle_endpoint_address = listeners.bundle_endpoint_address();
-        let (peer_listener, front) = listeners.take_peer_listener();
+        let (peer_listener, client_listeners) = listeners.take_peer_listener();
         let peer_tls = peers.server_tls()?;
         let (own_consensus, own_drain) = (consensus.clone(), watch.clone());
         let priority_tasks = tasks.on(host.priority_executor());
@@ -71,42 +79,35 @@ impl ServerStartup {
                 .serve_peers(peer_listener, Some(peer_tls), own_drain)
                 .await;
         });
-        let leaves = Arc::new(CommittedLog::new(consensus.clone()));
-        let leaves_folder = place.raft_folder();
-        let audit =
-            AuditLog::start(&host, leaves, place.data_dir(), &leaves_folder, &tasks).await?;
-        audit.start_lost_leaf_replacement(&consensus, &tasks);
-        let upstream = config.upstream(&host);
-        let resources = ServerResources {
-            server_pods: config.server_pod_verifier(&host),
-            host,
-            consensus,
-            vault,
-            audit,
-            upstream: upstream.clone(),
-            attestation: &config.attestation,
-            sign_in: config.sign_in.clone(),
-            limits: config.limits.requests,
-            policy_evaluator: PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH)),
-            bundle_fetching: config.federation.fetch_settings.clone(),
-            bundle_endpoint: describe_endpoint(&config, bundle_endpoint_address.as_deref()),
-        };
-        let parts = ServerContext::start(resources, &tasks, &serving);
-        if let UpstreamSetting::Authority(upstream) = upstream {
-            let watching = watch::watch_upstream(parts.clone(), parts.rotation.clone(), upstream);
-            tasks.spawn("upstream authority", watching);
-        }
-        let place = Arc::new(Mutex::new(place));
-        let showing = update_peer_credentials(parts.clone(), Arc::clone(&place), peers.clone());
-        tasks.spawn("peer certificate", showing);
+        let server =
+            start_components(&host, &consensus, vault, &identity_files, &config, &tasks).await?;
+        let identity_files = Arc::new(Mutex::new(identity_files));
         if let Some(listener) = openid_listener {
-            let settings = config.openid.as_ref();
-            spawn_openid_listener(&parts, listener, settings, &watch, &serving)?;
+            let (settings, failures) = (config.openid.as_ref(), &server.job_failures);
+            spawn_openid_listener(
+                &host,
+                &consensus,
+                failures,
+                listener,
+                settings,
+                &watch,
+                &server.serving,
+            )?;
         }
-        let kek_fault = spawn_jobs(&parts, &config, &record, &readiness, &tasks);
-        let pages = front_pages(&parts, &readiness, &config);
-        let offered = config.federation.bundle_endpoint.as_ref();
-        serve_front(front, pages, &parts, offered, &readiness, &watch, &serving)?;
+        start_audit_jobs(&server, &config, &tasks);
+        start_integrations(&server, &config, &tasks);
+        let kek_fault =
+            start_cluster_jobs(&server, &config, &record, &identity_files, &peers, &tasks);
+        start_monitoring(&server, &config, &readiness, &tasks);
+        let address = bundle_endpoint_address.as_deref();
+        serve_clients(
+            &server,
+            &config,
+            client_listeners,
+            address,
+            &readiness,
+            &watch,
+        )?;
         Ok(RunningServer {
             api_address: record.api_address,
             peer_address: record.peer_address,
@@ -114,147 +115,264 @@ impl ServerStartup {
             bundle_endpoint_address,
             admin_socket: config.listen.admin_socket.clone(),
             readiness,
-            context: Box::new(parts),
+            host,
+            consensus,
+            audit: server.audit,
+            metrics: server.metrics,
+            push_streams: server.push_streams,
+            rotation: server.signer.rotation,
             drain: trigger,
-            serving,
+            serving: server.serving,
             tasks,
             kek_fault,
             peers,
-            _place: place,
+            _identity_files: identity_files,
         })
     }
 }
 
-/// Builds the HTTP routes of the status page, the approval pages and the public audit log.
-fn front_pages(context: &ServerContext, readiness: &Readiness, config: &Config) -> Router {
-    let access = (&config.listen).into();
-    let status = status_page::status_page_router(context.clone(), readiness.clone(), access);
-    let status_and_log_router = status.merge(approval_router(context.clone()));
-    status_and_log_router.merge(web::audit_log_router(
-        context.into(),
-        config.listen.audit_tiles,
-    ))
+async fn start_components(
+    host: &Host,
+    consensus: &Consensus,
+    vault: Arc<Vault>,
+    identity_files: &IdentityFiles,
+    config: &Config,
+    tasks: &Tasks,
+) -> Result<Components, StartError> {
+    let leaves = Arc::new(CommittedLog::new(consensus.clone()));
+    let (data_dir, raft_dir) = (identity_files.data_dir(), identity_files.raft_folder());
+    let audit = AuditLog::start(host, leaves, data_dir, &raft_dir, tasks).await?;
+    audit.start_lost_leaf_replacement(consensus, tasks);
+    let resources = ServerResources {
+        host: host.clone(),
+        consensus: consensus.clone(),
+        vault,
+        audit,
+        upstream: config.upstream(host),
+        limits: config.limits.requests,
+        policy_evaluator: PolicyEvaluator::new(Path::new(CURRENT_EXECUTABLE_PATH)),
+        bundle_fetching: config.federation.fetch_settings.clone(),
+    };
+    Ok(Components::start(resources, tasks, Tasks::new()))
 }
 
-fn spawn_jobs(
-    context: &ServerContext,
+fn start_audit_jobs(server: &Components, config: &Config, tasks: &Tasks) {
+    let consensus = || server.consensus.clone();
+    checkpoint::start_signing_checkpoints(consensus(), server.signer.log_key.clone(), tasks);
+    let hashes = server.audit.hashes().clone();
+    witnesses::start_cosigning(&server.host, consensus(), hashes, tasks);
+    sinks::start_audit_sinks(server, config, tasks);
+    detection::start_detection(server, config.detections_dir.as_deref(), tasks);
+}
+
+/// Starts the jobs for Kubernetes, federation and scheduled backups.
+fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
+    let (host, consensus) = (&server.host, &server.consensus);
+    let stop = || server.serving.cancellation_token();
+    let publication = &server.metrics.publication;
+    start_publication(&config.publication, host, consensus, publication, tasks);
+    if let Some(settings) = &config.kubernetes {
+        if let Some(servers) = settings.servers.clone() {
+            let api = KubernetesClient::new(host.clone(), settings.access.clone());
+            let reconciler = ServerPodReconciler::new(server.guard.clone(), api, servers);
+            let job = run_while_leading(consensus.clone(), stop(), async move || {
+                reconciler.run().await
+            });
+            tasks.spawn("server pods", job);
+        }
+        let metrics = server.metrics.clone();
+        let issuer = PodIssuer {
+            issuer: Arc::clone(&server.signer.issuer),
+            count_issued: Arc::new(move |was_signed| metrics.count_issued("x509", was_signed)),
+        };
+        start_controllers(settings, host, consensus, issuer, publication, tasks);
+    }
+    let refresher = server.bundle_refresher.clone();
+    tasks.spawn(
+        "bundles of others",
+        refresher.run(tasks.cancellation_token()),
+    );
+    let domains = config.federation.domains.clone();
+    let job = begin_configured_federations(host.clone(), consensus.clone(), stop(), domains);
+    tasks.spawn("configured federations", job);
+    if let Some(backup) = config.backup.clone() {
+        let (search, failures) = (server.audit.search().clone(), server.job_failures.clone());
+        let job = run_scheduled_backups(server.backup_source(), search, failures, backup);
+        tasks.spawn("backups", job);
+    }
+}
+
+/// Starts the jobs that keep this server a working member. The returned channel reports a wrong KEK.
+fn start_cluster_jobs(
+    server: &Components,
     config: &Arc<Config>,
     record: &OwnServerRecord,
-    readiness: &Readiness,
+    identity_files: &Arc<Mutex<IdentityFiles>>,
+    peers: &PeerTls,
     tasks: &Tasks,
 ) -> mpsc::Receiver<KekError> {
+    let consensus = || server.consensus.clone();
+    let rotation = || server.signer.rotation.clone();
+    let stop = || server.serving.cancellation_token();
+    let job = watch_upstream(rotation(), server.job_failures.clone(), stop());
+    tasks.spawn("upstream authority", job);
+    let (host, files) = (server.host.clone(), Arc::clone(identity_files));
+    let job = update_peer_credentials(host, consensus(), files, peers.clone(), stop());
+    tasks.spawn("peer certificate", job);
+    reconcile::start_reconciling_members(consensus(), tasks);
+    format::start_format_upgrade_job(consensus(), tasks);
     let (fatal, kek_fault) = mpsc::channel(1);
-    let consensus = &context.consensus;
-    checkpoint::start_signing_checkpoints(
-        &context.host,
-        consensus.clone(),
-        Arc::clone(&context.keyring),
-        tasks,
-    );
-    let hashes = context.audit.hashes().clone();
-    witnesses::start_cosigning(&context.host, consensus.clone(), hashes, tasks);
-    sinks::start_audit_sinks(context, config, &context.own_svid, tasks);
-    detection::start_detection(context, config.detections_dir.as_deref(), tasks);
-    start_publication(&config.publication, context, tasks);
-    if let Some(kubernetes) = &config.kubernetes {
-        kubernetes.start(context, tasks);
-    }
-    reconcile::start_reconciling_members(consensus.clone(), tasks);
-    let refreshing = context
-        .bundle_refresher
-        .clone()
-        .run(tasks.cancellation_token());
-    tasks.spawn("bundles of others", refreshing);
-    let domains = config.federation.domains.clone();
-    let beginning = begin_configured_federations(context.clone(), domains);
-    tasks.spawn("configured federations", beginning);
-    format::start_format_upgrade_job(consensus.clone(), tasks);
-    if let Some(backup) = config.backup.clone() {
-        tasks.spawn(
-            "backups",
-            schedule::run_scheduled_backups(context.clone(), backup),
-        );
-    }
-    let (quorum, authority) = (
-        readiness.add_condition("quorum"),
-        readiness.add_condition("authority"),
-    );
-    tasks.spawn(
-        "unseal",
-        jobs::unseal_when_kek_appears(context.clone(), fatal),
-    );
-    tasks.spawn(
-        "own record",
-        jobs::update_server_record(context.clone(), record.clone()),
-    );
+    let (vault, disk) = (Arc::clone(&server.vault), Arc::clone(&server.host.disk));
+    let job = jobs::unseal_when_kek_appears(vault, disk, rotation(), fatal, stop());
+    tasks.spawn("unseal", job);
+    let job = jobs::update_server_record(consensus(), record.clone(), stop());
+    tasks.spawn("own record", job);
     let x509pop = config.attestation.x509pop.as_ref();
     let prefix = x509pop.and_then(|settings| settings.svid_prefix().map(str::to_owned));
-    tasks.spawn(
-        "SVID prefix",
-        jobs::record_svid_prefix(context.clone(), prefix),
-    );
-    let settings = jobs::log_config_drift(context.clone(), Arc::clone(config));
-    tasks.spawn("settings", settings);
-    let quorum = jobs::watch_quorum(context.clone(), readiness.clone(), quorum);
-    tasks.spawn("quorum readiness", quorum);
-    let authority = jobs::watch_authorities(context.clone(), authority);
-    tasks.spawn("authority readiness", authority);
-    let gate = readiness.add_condition("clock");
-    let clock = jobs::watch_clock(context.clone(), readiness.clone(), gate);
-    tasks.spawn("clock readiness", clock);
-    tasks.spawn(
-        "hold",
-        jobs::watch_issuance_hold(context.clone(), readiness.clone()),
-    );
-    tasks.spawn(
-        "other epochs",
-        other_epochs::watch_for_other_epochs(context.clone()),
-    );
-    tasks.spawn(
-        "gauges",
-        jobs::update_gauges(context.clone(), config.data_dir.clone()),
-    );
-    tasks.spawn(
-        "health",
-        health::report_health(context.clone(), config.data_dir.clone()),
-    );
+    let job = jobs::record_svid_prefix(consensus(), prefix, stop());
+    tasks.spawn("SVID prefix", job);
+    let job = jobs::log_config_drift(consensus(), Arc::clone(config), stop());
+    tasks.spawn("settings", job);
     kek_fault
 }
 
-fn serve_front(
-    client_listeners: ClientListeners,
-    status_and_log_router: Router,
-    context: &ServerContext,
-    offered: Option<&BundleEndpointConfig>,
+/// Starts the jobs that update readiness, gauges and the health report.
+fn start_monitoring(server: &Components, config: &Config, readiness: &Readiness, tasks: &Tasks) {
+    let consensus = || server.consensus.clone();
+    let clock = || Arc::clone(&server.host.clock);
+    let stop = || server.serving.cancellation_token();
+    let (metrics, condition) = (server.metrics.clone(), readiness.add_condition("quorum"));
+    let job = jobs::watch_quorum(consensus(), metrics, readiness.clone(), condition, stop());
+    tasks.spawn("quorum readiness", job);
+    let condition = readiness.add_condition("authority");
+    let job = jobs::watch_authorities(consensus(), clock(), condition, stop());
+    tasks.spawn("authority readiness", job);
+    let condition = readiness.add_condition("clock");
+    let job = jobs::watch_clock(consensus(), clock(), readiness.clone(), condition, stop());
+    tasks.spawn("clock readiness", job);
+    let job = jobs::watch_issuance_hold(consensus(), readiness.clone(), stop());
+    tasks.spawn("hold", job);
+    let other_epochs = server.other_epochs.clone();
+    let job = watch_for_other_epochs(server.host.clone(), consensus(), other_epochs, stop());
+    tasks.spawn("other epochs", job);
+    let gauges = GaugeSampler {
+        host: server.host.clone(),
+        consensus: consensus(),
+        audit: server.audit.clone(),
+        vault: Arc::clone(&server.vault),
+        push_streams: server.push_streams.clone(),
+        other_epochs: server.other_epochs.clone(),
+        metrics: server.metrics.clone(),
+        data_dir: config.data_dir.clone(),
+    };
+    tasks.spawn("gauges", gauges.run(stop()));
+    let health = HealthReporter {
+        host: server.host.clone(),
+        consensus: consensus(),
+        audit: server.audit.clone(),
+        vault: Arc::clone(&server.vault),
+        push_streams: server.push_streams.clone(),
+        job_failures: server.job_failures.clone(),
+        metrics: server.metrics.clone(),
+        data_dir: config.data_dir.clone(),
+    };
+    tasks.spawn("health", health.run(stop()));
+}
+
+/// Builds the HTTP routes of the status page, the approval pages and the public audit log.
+fn page_routes(
+    server: &Components,
+    status: StatusReader,
+    listen: &ListenConfig,
     readiness: &Readiness,
-    drain_watch: &DrainWatch,
-    serving: &Tasks,
+) -> Router {
+    let push_streams = server.push_streams.clone();
+    let sources = StatusSources {
+        clock: Arc::clone(&server.host.clock),
+        consensus: server.consensus.clone(),
+        audit: server.audit.clone(),
+        readiness: readiness.clone(),
+        live_status: Box::new(move || (status.status(), push_streams.open_stream_count())),
+    };
+    let addresses = [&listen.http, &listen.advertise_api, &listen.advertise_peer];
+    let addresses = addresses.into_iter().flatten();
+    let access = PageAccess {
+        audience: listen.status_page,
+        host_names: addresses.map(|address| address.host().to_owned()).collect(),
+    };
+    let gate = GuardedApprovals {
+        guard: server.guard.clone(),
+        rotation: server.signer.rotation.clone(),
+    };
+    status_page_router(sources, access)
+        .merge(approval_router(server.consensus.clone(), gate))
+        .merge(web::audit_log_router(
+            server.published_log(),
+            listen.audit_tiles,
+        ))
+}
+
+/// Serves the API, the admin socket, the HTTP listener and the bundle endpoint.
+fn serve_clients(
+    server: &Components,
+    config: &Config,
+    listeners: ClientListeners,
+    bundle_endpoint_address: Option<&str>,
+    readiness: &Readiness,
+    drain: &DrainWatch,
 ) -> Result<(), StartError> {
-    let own_svid = context.own_svid.clone();
-    let tls = api_tls(&context.host, context.consensus.clone(), own_svid.clone())?;
-    let gate = readiness.add_condition("own svid");
-    serving.spawn(
-        "own svid",
-        own_svid_renewal::keep_own_svid_fresh(context.clone(), own_svid, gate),
+    let (host, serving) = (&server.host, &server.serving);
+    let tls = api_tls(host, server.consensus.clone(), server.own_svid.clone())?;
+    let renewal = keep_own_svid_fresh(
+        host.clone(),
+        server.consensus.clone(),
+        Arc::clone(&server.signer.issuer),
+        server.metrics.clone(),
+        server.own_svid.clone(),
+        readiness.add_condition("own svid"),
+        serving.cancellation_token(),
     );
-    let (routes, health) = build_routes(context)?;
-    let ending = serving.cancellation_token().cancelled_owned();
-    let telling = async move |is_ready| health.set_serving(is_ready).await;
-    serving.spawn("health", readiness.clone().report_changes(ending, telling));
-    let bundle_endpoint = offered.zip(context.bundle_endpoint.as_ref());
-    let bundle_endpoint = bundle_endpoint
-        .map(|(offered, endpoint)| start_bundle_endpoint(context, offered, &endpoint.url))
-        .transpose()?;
-    let serve_options = ServeOptions {
-        host: context.host.clone(),
+    serving.spawn("own svid", renewal);
+    let federation = &config.federation;
+    let endpoint = describe_endpoint(federation, &config.trust_domain, bundle_endpoint_address);
+    let services = server.services(ServiceSettings {
+        attestation: &config.attestation,
+        server_pods: config.server_pod_verifier(host),
+        sign_in: config.sign_in.clone(),
+        bundle_endpoint: endpoint.clone(),
+    });
+    let pages = page_routes(
+        server,
+        services.cluster.status.clone(),
+        &config.listen,
+        readiness,
+    );
+    let (routes, health) = build_routes(services)?;
+    let stopped = serving.cancellation_token().cancelled_owned();
+    let report = async move |is_ready| health.set_serving(is_ready).await;
+    serving.spawn("health", readiness.clone().report_changes(stopped, report));
+    let guard = server.guard.clone();
+    let endpoint_server = BundleEndpointServer {
+        host: host.clone(),
+        consensus: server.consensus.clone(),
+        own_svid: server.own_svid.clone(),
+        job_failures: server.job_failures.clone(),
+        tasks: serving.clone(),
+        is_fresh: Arc::new(move || guard.check_fresh().is_ok()),
+    };
+    let enabled = federation.bundle_endpoint.as_ref().zip(endpoint);
+    let bundle_endpoint =
+        enabled.map(|(settings, endpoint)| endpoint_server.start(settings, &endpoint.url));
+    let options = ServeOptions {
+        host: host.clone(),
         routes,
         tls,
-        metrics: context.metrics.clone(),
+        metrics: server.metrics.clone(),
         readiness: readiness.clone(),
-        status_and_log_router,
-        bundle_endpoint,
-        drain: drain_watch.clone(),
+        status_and_log_router: pages,
+        bundle_endpoint: bundle_endpoint.transpose()?,
+        drain: drain.clone(),
     };
-    client_listeners.serve(serve_options, serving);
+    listeners.serve(options, serving);
     Ok(())
 }

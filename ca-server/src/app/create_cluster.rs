@@ -4,30 +4,20 @@
 //! knows the cluster until its first command commits.
 
 use mintmark_consensus::Consensus;
-use mintmark_identity::statement::trust_domain_key_pin;
-use mintmark_identity::svid::x509::CaCertificate;
-use mintmark_identity::svid::x509::peer_certificate::PeerName;
 use mintmark_identity::validity::TtlPolicy;
 use mintmark_proto::mintmark::raft::v1::{Actor, InitializeCluster, RaiseFormat, Refusal, command};
-use mintmark_proto::mintmark::state::v1::{
-    Server, Settings, TrustDomainKey as KeyRecord, WrappedDataKey,
-};
+use mintmark_proto::mintmark::state::v1::{Server, Settings};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
-use mintmark_vault::seal::SealKey;
-use mintmark_vault::seal_record;
-use mintmark_vault::trust_domain_key::{TRUST_DOMAIN_KEY_RECORD, TrustDomainKey};
-use mintmark_vault::wrap::{VaultPublicKey, WrapContext};
+use mintmark_signer::{VaultPublicKey, generate_cluster_keys};
+use mintmark_state::FORMAT_NEWEST;
 
 use super::error::StartError;
 use super::identity_files::PeerKey;
-use crate::authority::log_key::generate_log_key;
 use crate::config::Config;
-use crate::state::FORMAT_NEWEST;
 
 pub const FIRST_SERVER_ID: u64 = 1;
 const EPOCH: u64 = 1;
-const DATA_KEY_VERSION: u32 = 1;
 
 /// The identity and addresses of the founding server.
 #[derive(Debug, Clone)]
@@ -75,66 +65,29 @@ impl NewCluster {
         peer_key: &PeerKey,
         vault_key: &VaultPublicKey,
     ) -> Result<Self, StartError> {
-        let failed = |error: &dyn std::error::Error| StartError::Init(describe_with_causes(error));
-        let entropy = host.entropy.as_ref();
-        let key = TrustDomainKey::generate(&config.trust_domain, entropy)
-            .map_err(|error| failed(&error))?;
-        let trust_domain_key_certificate = key.certificate().to_vec();
-        let name = PeerName {
-            trust_domain: config.trust_domain.clone(),
-            epoch: EPOCH,
-            node_id: FIRST_SERVER_ID,
-        };
-        let spki = peer_key.verified_csr().public_key_spki();
-        let peer_certificate = key
-            .certify_peer(&name, spki, entropy)
-            .map_err(|error| failed(&error))?;
-        let authority =
-            CaCertificate::parse(&trust_domain_key_certificate).map_err(|error| failed(&error))?;
-        let pin = trust_domain_key_pin(&authority).map_err(|error| failed(&error))?;
-
-        let data_key = SealKey::generate(entropy);
-        let seal = |name: &str, bytes: &[u8]| {
-            seal_record(
-                &data_key,
-                DATA_KEY_VERSION,
-                &cluster_id,
-                name,
-                bytes,
-                entropy,
-            )
-            .map_err(|error| StartError::Init(describe_with_causes(&error)))
-        };
-        let key_bytes = key.key().to_bytes().map_err(|error| failed(&error))?;
-        let (log_key, log_record) = generate_log_key(host, &config.trust_domain, EPOCH, seal)?;
-        let context = WrapContext {
-            cluster_id: &cluster_id,
-            data_key_version: DATA_KEY_VERSION,
-        };
-        let wrapped = vault_key
-            .wrap(&context, &data_key, entropy)
-            .map_err(|error| failed(&error))?;
+        let keys = generate_cluster_keys(
+            &config.trust_domain,
+            cluster_id,
+            peer_key.verified_csr(),
+            vault_key,
+            host.entropy.as_ref(),
+        );
+        let keys = keys.map_err(|error| StartError::Init(describe_with_causes(&error)))?;
+        let trust_domain_key_certificate = keys.trust_domain_key.certificate.clone();
+        let peer_certificate = keys.peer_certificate;
         let body = InitializeCluster {
             trust_domain: config.trust_domain.to_string(),
             cluster_id: cluster_id.to_vec(),
             settings: Some(settings(config)),
-            trust_domain_key: Some(KeyRecord {
-                certificate: trust_domain_key_certificate.clone(),
-                spki_sha256: pin.to_vec(),
-                vault_record: TRUST_DOMAIN_KEY_RECORD.to_owned(),
-            }),
-            log_key: Some(log_key),
+            trust_domain_key: Some(keys.trust_domain_key),
+            log_key: Some(keys.log_key),
             first_server: Some(Server {
                 peer_certificate: peer_certificate.clone(),
                 vault_public_key: vault_key.as_bytes().to_vec(),
                 ..founder.record(config, peer_key)
             }),
-            vault_records: vec![seal(TRUST_DOMAIN_KEY_RECORD, &key_bytes)?, log_record],
-            wrapped_data_keys: vec![WrappedDataKey {
-                node_id: FIRST_SERVER_ID,
-                version: DATA_KEY_VERSION,
-                wrapped,
-            }],
+            vault_records: keys.vault_records,
+            wrapped_data_keys: vec![keys.wrapped_data_key],
             epoch: EPOCH,
         };
         Ok(Self {

@@ -8,17 +8,16 @@ use std::path::PathBuf;
 
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::{OpenError, RaftFault, StateMachineError};
+use mintmark_proto::code;
+use mintmark_proto::code::Code;
 use mintmark_runtime::disk::is_disk_full;
-use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::grpc::ReflectionError;
 use mintmark_runtime::telemetry::LoggingError;
-use mintmark_vault::OpenVaultError;
-use mintmark_vault::kek::KekError;
+use mintmark_signer::OpenVaultError;
+use mintmark_signer::kek::KekError;
 use thiserror::Error;
 
-use crate::authority::log_key::LogKeyError;
 use crate::cluster::join::JoinError;
-use crate::code::{self, Code};
 use crate::config::LoadError;
 
 /// A failure to start the server.
@@ -84,12 +83,6 @@ pub enum StartError {
     /// TLS or reflection could not be set up.
     #[error("{code}: {0}", code = code::TASK_FAILED)]
     Internal(String),
-}
-
-impl From<LogKeyError> for StartError {
-    fn from(error: LogKeyError) -> Self {
-        Self::Init(describe_with_causes(&error))
-    }
 }
 
 impl From<ReflectionError> for StartError {

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base64::Engine;
+use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};

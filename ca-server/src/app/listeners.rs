@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
@@ -28,7 +29,6 @@ use crate::api::routes::API_REQUEST_BYTES_MAX;
 use crate::config::Config;
 use crate::config::limits::{CONNECTIONS, ListenerLimits};
 use crate::metrics::Metrics;
-use crate::own_svid::OwnSvid;
 
 /// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);

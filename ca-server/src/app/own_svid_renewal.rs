@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mintmark_access::own_svid::OwnSvid;
 use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
@@ -16,13 +17,15 @@ use mintmark_identity::tls::BundleSource;
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use mintmark_runtime::backoff::Backoff;
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::host::Host;
 use mintmark_runtime::readiness::PendingCondition;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_signer::issuance::SvidIssuer;
 use rustls_pki_types::CertificateDer;
+use tokio_util::sync::CancellationToken;
 
 use super::identity_files::PeerKey;
-use crate::own_svid::OwnSvid;
-use crate::server_context::ServerContext;
+use crate::metrics::Metrics;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff limits, kept short. Nothing can be issued until the next authority is active, and agents may stop trusting
@@ -67,24 +70,24 @@ impl BundleSource for CurrentBundle {
 
 /// Keeps the SVID renewed until shutdown, and completes `pending_condition` with the first one.
 pub async fn keep_own_svid_fresh(
-    context: ServerContext,
+    host: Host,
+    consensus: Consensus,
+    issuer: Arc<SvidIssuer>,
+    metrics: Metrics,
     own_svid: OwnSvid,
     pending_condition: PendingCondition,
+    stop: CancellationToken,
 ) {
     let mut gate = Some(pending_condition);
     let mut due: Option<Timestamp> = None;
     let mut issued_by = String::new();
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
-    let mut schedule = PeriodicSchedule::new(
-        CHECK_INTERVAL,
-        LoopWaker::new(),
-        context.tasks.cancellation_token(),
-    );
+    let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
     while schedule.next().await {
-        let now = context.host.clock.now();
+        let now = host.clock.now();
         // Clients that know only the active authority, or its root, must also be able to reach this server, and a
         // tainted authority will soon be distrusted.
-        let is_current = context.consensus.read(|state| {
+        let is_current = consensus.read(|state| {
             let signing = state.active_authority(AuthorityKind::X509);
             let issuer = state.authority(&issued_by);
             issuer.is_some_and(|issuer| !issuer.tainted)
@@ -93,14 +96,12 @@ pub async fn keep_own_svid_fresh(
         if is_current && due.is_some_and(|due| now < due) {
             continue;
         }
-        match renew(&context).await {
+        match renew(&issuer).await {
             Ok((svid, authority)) => {
-                let draw = draw_u64(context.host.entropy.as_ref());
+                let draw = draw_u64(host.entropy.as_ref());
                 due = Some(renewal_time(svid.validity(), draw));
                 issued_by.clone_from(&authority);
-                context
-                    .metrics
-                    .set_own_svid_expiry(svid.validity().not_after.unix_secs());
+                metrics.set_own_svid_expiry(svid.validity().not_after.unix_secs());
                 own_svid.set(svid, authority, now);
                 backoff.reset();
                 if let Some(gate) = gate.take() {
@@ -109,18 +110,17 @@ pub async fn keep_own_svid_fresh(
             }
             Err(error) => {
                 tracing::debug!(%error, "the server's own SVID is not renewed yet");
-                let draw = draw_u64(context.host.entropy.as_ref());
+                let draw = draw_u64(host.entropy.as_ref());
                 schedule.delay_next_run(backoff.next_delay(draw));
             }
         }
     }
 }
 
-async fn renew(context: &ServerContext) -> Result<(X509Svid, String), String> {
+async fn renew(issuer: &SvidIssuer) -> Result<(X509Svid, String), String> {
     let key = PeerKey::generate().ok_or("a key cannot be made")?;
     let (private, csr) = key.into_parts();
-    let issued = context
-        .issuer
+    let issued = issuer
         .issue_server_svid(csr)
         .await
         .map_err(|error| describe_with_causes(&error))?;

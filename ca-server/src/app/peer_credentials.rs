@@ -6,16 +6,17 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mintmark_consensus::NodeId;
+use mintmark_consensus::{Consensus, NodeId};
 use mintmark_proto::mintmark::raft::v1::{ConfirmTrustDomainKey, command};
+use mintmark_runtime::host::Host;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_state::State;
+use tokio_util::sync::CancellationToken;
 
 use super::error::StartError;
 use super::identity_files::IdentityFiles;
 use super::jobs::propose_as_server;
 use super::peer_tls::{PeerCredentials, PeerTls};
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,16 +48,14 @@ fn unconfirmed(state: &State, node_id: NodeId) -> Option<bool> {
 
 /// Updates the credentials whenever the replicated state changes.
 pub async fn update_peer_credentials(
-    context: ServerContext,
+    host: Host,
+    consensus: Consensus,
     identity_files: Arc<Mutex<IdentityFiles>>,
     peers: PeerTls,
+    stop: CancellationToken,
 ) {
-    let node_id = context.keyring.node_id();
-    let mut schedule = PeriodicSchedule::new(
-        CHECK_INTERVAL,
-        LoopWaker::new(),
-        context.tasks.cancellation_token(),
-    );
+    let node_id = consensus.node_id();
+    let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
     let read = |state: &State| {
         (
             PeerCredentials::wanted(state, node_id),
@@ -64,29 +63,29 @@ pub async fn update_peer_credentials(
         )
     };
     while schedule.next().await {
-        let (wanted, half) = context.consensus.read(read);
-        if half.is_none() && wanted.is_none_or(|wanted| wanted == peers.credentials()) {
+        let (wanted, phase) = consensus.read(read);
+        if phase.is_none() && wanted.is_none_or(|wanted| wanted == peers.credentials()) {
             continue;
         }
         // After a restart the local state may be stale, and peers may already use newer keys.
-        if context.consensus.read_index().await.is_err() {
+        if consensus.read_index().await.is_err() {
             continue;
         }
-        let (Some(wanted), half) = context.consensus.read(read) else {
+        let (Some(wanted), phase) = consensus.read(read) else {
             continue;
         };
-        if let Err(error) = show(&context, &identity_files, &peers, wanted).await {
+        if let Err(error) = install(&host, &identity_files, &peers, wanted).await {
             tracing::error!(%error, "this server cannot change over to the next trust-domain key");
             continue;
         }
-        if let Some(switched) = half {
-            confirm(&context, switched).await;
+        if let Some(switched) = phase {
+            confirm(&consensus, switched).await;
         }
     }
 }
 
-async fn show(
-    context: &ServerContext,
+async fn install(
+    host: &Host,
     identity_files: &Arc<Mutex<IdentityFiles>>,
     peers: &PeerTls,
     wanted: PeerCredentials,
@@ -99,7 +98,7 @@ async fn show(
         let mut place = place.lock().unwrap_or_else(PoisonError::into_inner);
         place.save_peer_credentials(&kept)
     };
-    let kept = context.host.disk.run(keeping).await;
+    let kept = host.disk.run(keeping).await;
     kept.map_err(|error| StartError::Init(error.to_string()))??;
     peers
         .update_certificates(wanted)
@@ -108,12 +107,12 @@ async fn show(
     Ok(())
 }
 
-async fn confirm(context: &ServerContext, switched: bool) {
-    let node_id = context.keyring.node_id();
+async fn confirm(consensus: &Consensus, switched: bool) {
+    let node_id = consensus.node_id();
     let body = ConfirmTrustDomainKey { node_id, switched };
     let body = command::Body::ConfirmTrustDomainKey(body);
     propose_as_server(
-        context,
+        consensus,
         body,
         "the confirmation of the next trust-domain key",
     )

@@ -20,11 +20,11 @@ use mintmark_identity::tls::{
     peer_server_config,
 };
 use mintmark_runtime::tls::{ClientConfigSource, ServerConfigSource};
+use mintmark_state::State;
 use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
 use self::known_chains::VerifiedChainCache;
-use crate::state::State;
 
 /// A peer certificate and the certificates of trust-domain keys, DER.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -276,10 +276,10 @@ mod tests {
         Actor, AdmitServer, Command, ForgetServer, InitializeCluster, RemoveServer, actor, command,
     };
     use mintmark_proto::mintmark::state::v1::{LogKey, Server, Settings, TrustDomainKey};
+    use mintmark_state::COMMAND_VERSION;
     use mintmark_tlog::note::NoteSigner;
 
     use super::*;
-    use crate::state::COMMAND_VERSION;
 
     fn spki(node: u8) -> Vec<u8> {
         vec![node; 8]

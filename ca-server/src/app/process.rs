@@ -31,20 +31,9 @@ impl DaemonConfig for Config {
 ///
 /// # Errors
 /// Returns the startup or runtime failure.
-#[inline]
 pub fn run_with_config_file(
     host: Host,
     path: PathBuf,
-    parent_process: Option<ParentProcess>,
-) -> LocalBoxFuture<'static, Result<(), RunError>> {
-    // Passed in, so that the caller compiles the parsers: see `config::load`.
-    run_process(host, path, load_file, parent_process)
-}
-
-fn run_process(
-    host: Host,
-    path: PathBuf,
-    load_file: fn(&Host, &Path) -> Result<Config, LoadError>,
     parent_process: Option<ParentProcess>,
 ) -> LocalBoxFuture<'static, Result<(), RunError>> {
     // Boxed, so that the calling crate does not compile the whole server again.
@@ -85,7 +74,6 @@ impl From<ProcessError> for StartError {
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid.
-#[inline]
 pub fn load_file(host: &Host, path: &Path) -> Result<Config, LoadError> {
     load(host.disk.as_ref(), path, &environment)
 }
@@ -94,7 +82,6 @@ pub fn load_file(host: &Host, path: &Path) -> Result<Config, LoadError> {
 ///
 /// # Errors
 /// Fails if the content is invalid.
-#[inline]
 pub fn parse_config(content: &[u8], path: &Path) -> Result<Config, LoadError> {
     parse(content, path, &environment)
 }

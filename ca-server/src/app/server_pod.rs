@@ -13,10 +13,14 @@ use futures_util::future::join_all;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_consensus::Consensus;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_kubernetes::settings::{
+    KubernetesSettings, ServerPodSettings, TRUST_DOMAIN_KEY_FIELD,
+};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::kubernetes::{KubernetesClient, KubernetesError};
 use mintmark_runtime::network::Address;
+use mintmark_state::State;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -26,8 +30,6 @@ use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
 use crate::cluster::removal::wait_until_server_removed;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::kubernetes::settings::{KubernetesSettings, ServerPodSettings, TRUST_DOMAIN_KEY_FIELD};
-use crate::state::State;
 
 /// How long a new server waits for the first one. Volumes can take minutes.
 const FIND_CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
@@ -245,14 +247,14 @@ mod tests {
 
     use std::path::Path;
 
+    use mintmark_kubernetes::testing::TestCluster;
     use mintmark_proto::mintmark::raft::v1::{AdmitServer, RemoveServer, command};
     use mintmark_proto::mintmark::state::v1::Server;
     use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
     use mintmark_runtime::testing::MemoryHost;
 
     use super::*;
-    use crate::api::fixture::START_TIME;
-    use crate::kubernetes::fixture::TestCluster;
+    use crate::tests::fixture::START_TIME;
 
     #[test]
     fn a_restored_cluster_does_not_make_the_servers_of_before_delete_anything() {
@@ -264,7 +266,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_server_that_others_refuse_keeps_its_data_until_it_knows_that_it_was_removed() {
         let cluster = TestCluster::new().await;
-        let context = &cluster.server.context;
+        let context = &cluster.server;
         let pod = ServerPod {
             host: context.host.clone(),
             api: cluster.api.clone(),

@@ -12,42 +12,38 @@ use mintmark_audit::sink::syslog::SyslogReceiver;
 use mintmark_audit::sink::view::{IdHidingSecret, SinkRecordFormatter};
 use mintmark_identity::tls::SvidSource;
 use mintmark_runtime::task::Tasks;
-use mintmark_vault::keyring::{KeyringError, SealedRecord};
 
+use super::components::Components;
 use crate::config::Config;
 use crate::config::sinks::{SinkConfig, SinkTarget};
-use crate::own_svid::OwnSvid;
-use crate::server_context::ServerContext;
 
-pub fn start_audit_sinks(
-    context: &ServerContext,
-    config: &Config,
-    own_svid: &OwnSvid,
-    tasks: &Tasks,
-) {
+pub fn start_audit_sinks(server: &Components, config: &Config, tasks: &Tasks) {
     for sink in &config.sinks {
-        let (sink, relay) = build(context, config, own_svid, sink);
-        let metrics = &context.metrics.audit_sinks;
-        context
+        let (sink, relay) = build(server, config, sink);
+        let metrics = &server.metrics.audit_sinks;
+        server
             .audit
-            .start_sink(sink, relay, &context.host, metrics, tasks);
+            .start_sink(sink, relay, &server.host, metrics, tasks);
     }
-    let consensus = context.consensus.clone();
-    context
+    let consensus = server.consensus.clone();
+    server
         .audit
-        .start_retention(&context.host, consensus, &config.data_dir, tasks);
+        .start_retention(&server.host, consensus, &config.data_dir, tasks);
 }
 
 fn build(
-    context: &ServerContext,
+    server: &Components,
     config: &Config,
-    own: &OwnSvid,
+
     sink: &SinkConfig,
 ) -> (Box<dyn AuditSink>, Option<Arc<dyn SinkCoordinator>>) {
-    let host = context.host.clone();
+    let host = server.host.clone();
     let view = SinkRecordFormatter {
         actions: sink.actions.clone(),
-        id_hiding_secret: sink.hides_spiffe_ids.then(|| log_secret(context)),
+        id_hiding_secret: sink.hides_spiffe_ids.then(|| {
+            let log_key = server.signer.log_key.clone();
+            IdHidingSecret::new(move || log_key.id_hiding_key())
+        }),
     };
     let receiver: Box<dyn RecordReceiver> = match &sink.target {
         SinkTarget::File(path) => {
@@ -63,7 +59,8 @@ fn build(
             address: address.clone(),
             tls_server_name: name.clone(),
             ca_file: ca.clone(),
-            client_svid: presents_svid.then(|| Arc::new(own.clone()) as Arc<dyn SvidSource>),
+            client_svid: presents_svid
+                .then(|| Arc::new(server.own_svid.clone()) as Arc<dyn SvidSource>),
             sender_hostname: config.name.clone(),
         }),
         SinkTarget::Http {
@@ -82,24 +79,11 @@ fn build(
         }),
     };
     let name = sink.target.name();
-    let refused = context.metrics.audit_sinks.placeholder_counter(&name);
-    let disk = Arc::clone(&context.host.disk);
-    let clock = Arc::clone(&context.host.clock);
+    let refused = server.metrics.audit_sinks.placeholder_counter(&name);
+    let disk = Arc::clone(&server.host.disk);
+    let clock = Arc::clone(&server.host.clock);
     let data = &config.data_dir;
     let sink = RemoteSink::new(name, receiver, view, disk, data, clock, refused);
-    let members = ClusterSinkCoordinator::new(context.consensus.clone());
+    let members = ClusterSinkCoordinator::new(server.consensus.clone());
     (Box::new(sink), Some(Arc::new(members)))
-}
-
-/// Derives the ID-hiding secret from the log's key, which every server can unseal and which changes with the log's
-/// origin.
-fn log_secret(context: &ServerContext) -> IdHidingSecret {
-    let (consensus, keyring) = (context.consensus.clone(), Arc::clone(&context.keyring));
-    IdHidingSecret::new(move || {
-        let record = consensus.read(|state| {
-            let key = state.log_key().ok_or(KeyringError::NotInitialized)?;
-            SealedRecord::find(state, keyring.node_id(), &key.vault_record)
-        });
-        keyring.open_record(&record?)
-    })
 }

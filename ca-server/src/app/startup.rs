@@ -13,7 +13,8 @@ use mintmark_proto::mintmark::cluster::v1::{JoinRequest, JoinResponse};
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::Tasks;
-use mintmark_vault::Vault;
+use mintmark_signer::Vault;
+use mintmark_state::{FORMAT_NEWEST, State};
 use tokio::time::Instant;
 
 use super::create_cluster::{FIRST_SERVER_ID, FirstServer, NewCluster};
@@ -25,7 +26,6 @@ use super::peer_tls::{PeerCredentials, PeerTls};
 use crate::cluster::join::{JoinTarget, request_admission};
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::state::{FORMAT_NEWEST, State};
 
 /// How long a server retries joining an unreachable cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,27 +7,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
+use mintmark_access::Caller;
+use mintmark_access::proposer::Proposer;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_consensus::AppliedProposal;
 use mintmark_identity::entropy::draw_token;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::statement::trust_domain_key_pin;
-use mintmark_identity::svid::x509::peer_certificate::PeerName;
 use mintmark_identity::svid::x509::{CaCertificate, VerifiedCsr};
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
-use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, CreateJoinToken, Refusal, command};
+use mintmark_proto::mintmark::raft::v1::{AdmitServer, CreateJoinToken, Refusal, command};
 use mintmark_proto::mintmark::state::v1::{JoinToken, Server, WrappedDataKey};
 use mintmark_runtime::network::Address;
-use mintmark_vault::keyring::{Keyring, KeyringError, SealedRecord};
-use mintmark_vault::wrap::{VaultPublicKey, WrapContext};
+use mintmark_signer::{AdmissionKeys, KeyringError, VaultPublicKey};
+use mintmark_state::{FORMAT_FIRST, FORMAT_RELEASE_0_3, State, is_valid_name_or_address};
+use sha2::{Digest as _, Sha256};
 
-use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_FIRST, FORMAT_WITHDRAWALS, State, is_valid_name_or_address};
 
 /// Maximum and default TTL of a server token.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -45,7 +44,7 @@ const TOKEN_MAX: usize = 256;
 /// Fails if the cluster rejects the command.
 pub async fn create_server_token(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     request: &wire::CreateServerTokenRequest,
 ) -> Result<wire::CreateServerTokenResponse, ApiError> {
     let non_voter = request.non_voter;
@@ -66,7 +65,7 @@ pub async fn create_server_token(
     });
     // Checked first, so that a refusal does not consume an approval.
     let (alias, _) = settled_server_identity(guard).await?;
-    let actor = guard.authorize_once(actor, asked_for).await?;
+    let proposer = guard.authorize_once(proposer, asked_for).await?;
     let token = draw_token(&*guard.host.entropy);
     let now = guard.host.clock.now();
     let expires_at_ms = now.saturating_add(ttl).unix_millis();
@@ -84,7 +83,7 @@ pub async fn create_server_token(
         alias_entry: None,
     };
     guard
-        .propose(actor, command::Body::CreateJoinToken(body), None)
+        .propose(proposer, command::Body::CreateJoinToken(body), None)
         .await?;
     // Read the pin after the commit, when even a lagging server has applied all earlier commands.
     let (_, pin) = settled_server_identity(guard).await?;
@@ -129,8 +128,7 @@ fn server_identity(state: &State) -> Result<(SpiffeId, Vec<u8>), ApiError> {
 /// A validated join request.
 struct JoinCandidate {
     server: Server,
-    spki: Vec<u8>,
-    vault_key: VaultPublicKey,
+    peer_key: VerifiedCsr,
 }
 
 impl JoinCandidate {
@@ -149,11 +147,10 @@ impl JoinCandidate {
         };
         address("peer_address", &request.peer_address)?;
         address("api_address", &request.api_address)?;
-        let vault_key = VaultPublicKey::parse(&request.vault_public_key)
+        VaultPublicKey::parse(&request.vault_public_key)
             .map_err(|e| ApiError::invalid("vault_public_key", e))?;
         let csr = VerifiedCsr::verify(&request.peer_csr).map_err(ApiError::Csr)?;
         Ok(Self {
-            spki: csr.public_key_spki().to_vec(),
             server: Server {
                 name: request.name,
                 incarnation: request.incarnation,
@@ -164,33 +161,7 @@ impl JoinCandidate {
                 issuing: true,
                 ..Server::default()
             },
-            vault_key,
-        })
-    }
-}
-
-/// The state needed for an admission.
-struct AdmissionContext {
-    id: [u8; 16],
-    epoch: u64,
-    trust_domain: mintmark_identity::trust_domain::TrustDomain,
-    key_certificate: Vec<u8>,
-    key: SealedRecord,
-    data_key: WrappedDataKey,
-}
-
-impl AdmissionContext {
-    fn read(state: &State, node_id: u64) -> Result<Self, ApiError> {
-        let missing = || ApiError::NotReady("no cluster yet");
-        let key = state.trust_domain_key().ok_or_else(missing)?;
-        let data_key = state.wrapped_data_key(node_id);
-        Ok(Self {
-            id: state.cluster_id().ok_or_else(missing)?,
-            epoch: state.epoch(),
-            trust_domain: state.trust_domain().ok_or_else(missing)?.clone(),
-            key_certificate: key.certificate.clone(),
-            key: SealedRecord::find(state, node_id, &key.vault_record)?,
-            data_key: data_key.ok_or(KeyringError::NotInitialized)?.clone(),
+            peer_key: csr,
         })
     }
 }
@@ -201,7 +172,7 @@ impl AdmissionContext {
 /// Fails if the request or token is invalid, or this server is sealed.
 pub async fn admit_server(
     guard: &RequestGuard,
-    keyring: &Keyring,
+    keys: &AdmissionKeys,
     pod_verifier: Option<&ServerPodVerifier>,
     caller: &Caller,
     request: wire::JoinRequest,
@@ -222,14 +193,12 @@ pub async fn admit_server(
     }
     let (token, is_pod_token) = (request.token.clone(), request.is_pod_token);
     let candidate = JoinCandidate::check(request)?;
-    let own = keyring.node_id();
-    let read = || {
-        guard
-            .consensus
-            .read(|state| AdmissionContext::read(state, own))
-    };
+    let own = guard.consensus.node_id();
     // Fails before anything changes: a server that cannot hand out the keys must not use up the token.
-    read()?;
+    keys.check().map_err(|error| match error {
+        KeyringError::NotInitialized => ApiError::NotReady("no cluster yet"),
+        error => error.into(),
+    })?;
     let admitted = match is_pod_token {
         true => admit_pod(guard, own, pod_verifier, &candidate.server, &token).await?,
         false => {
@@ -247,20 +216,31 @@ pub async fn admit_server(
     };
     let node_id = admitted.result.node_id;
     // The keys may have been replaced in the meantime. From here on, the next replacement waits for this server.
-    let cluster = read()?;
-    let wrapped = wrap(guard, keyring, &cluster, &candidate.vault_key)?;
-    let certificate = certify(guard, keyring, &cluster, &candidate, node_id)?;
-    complete(guard, keyring, candidate, node_id, &certificate, wrapped).await?;
+    let credentials = keys
+        .credentials_for(node_id, &candidate.peer_key)
+        .map_err(|error| match error {
+            KeyringError::Wrap(error) => ApiError::invalid("vault_public_key", error),
+            error => error.into(),
+        })?;
+    let certificate = credentials.peer_certificate;
+    complete(
+        guard,
+        candidate,
+        node_id,
+        &certificate,
+        credentials.wrapped_data_key,
+    )
+    .await?;
     let servers = guard
         .consensus
         .read(|state| state.servers().cloned().collect());
     Ok(wire::JoinResponse {
         node_id,
-        cluster_id: cluster.id.to_vec(),
-        trust_domain: cluster.trust_domain.to_string(),
+        cluster_id: credentials.cluster_id.to_vec(),
+        trust_domain: credentials.trust_domain.to_string(),
         peer_certificate: certificate,
-        trust_domain_key_certificate: cluster.key_certificate,
-        epoch: cluster.epoch,
+        trust_domain_key_certificate: credentials.trust_domain_key_certificate,
+        epoch: credentials.epoch,
         servers,
     })
 }
@@ -280,7 +260,7 @@ async fn admit_pod(
     let pods = pods.ok_or_else(|| {
         refused("this server's configuration names no StatefulSet, so it admits no pods".to_owned())
     })?;
-    guard.check_cluster_format(FORMAT_WITHDRAWALS)?;
+    guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
     if guard
         .consensus
         .read(|state| state.approval_rule().is_some())
@@ -302,9 +282,9 @@ async fn admit_pod(
         pod_token_sha256: pod.token_sha256.to_vec(),
         ..AdmitServer::default()
     };
-    let actor = Actor::server(own_id);
+    let proposer = Proposer::server(own_id);
     let admit = command::Body::AdmitServer(admit);
-    guard.propose(actor, admit, None).await
+    guard.propose(proposer, admit, None).await
 }
 
 /// Rejects the request while a server of the same name is reachable. Kubernetes never runs two pods with one name, so
@@ -327,48 +307,10 @@ async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<()
     }
 }
 
-fn wrap(
-    guard: &RequestGuard,
-    keyring: &Keyring,
-    cluster: &AdmissionContext,
-    recipient: &VaultPublicKey,
-) -> Result<WrappedDataKey, ApiError> {
-    let data_key = keyring.data_key(&cluster.id, &cluster.data_key)?;
-    let context = WrapContext {
-        cluster_id: &cluster.id,
-        data_key_version: cluster.data_key.version,
-    };
-    let wrapped = recipient
-        .wrap(&context, &data_key, &*guard.host.entropy)
-        .map_err(|e| ApiError::invalid("vault_public_key", e))?;
-    Ok(WrappedDataKey {
-        node_id: 0,
-        version: cluster.data_key.version,
-        wrapped,
-    })
-}
-
-fn certify(
-    guard: &RequestGuard,
-    keyring: &Keyring,
-    cluster: &AdmissionContext,
-    candidate: &JoinCandidate,
-    node_id: u64,
-) -> Result<Vec<u8>, ApiError> {
-    let name = PeerName {
-        trust_domain: cluster.trust_domain.clone(),
-        epoch: cluster.epoch,
-        node_id,
-    };
-    let key = keyring.trust_domain_key(&cluster.key_certificate, &cluster.key)?;
-    key.certify_peer(&name, &candidate.spki, &*guard.host.entropy)
-        .map_err(|e| ApiError::Internal(format!("the peer certificate: {e}")))
-}
-
 /// Records the admitted server's certificate and wrapped data key.
 async fn complete(
     guard: &RequestGuard,
-    keyring: &Keyring,
+
     candidate: JoinCandidate,
     node_id: u64,
     certificate: &[u8],
@@ -379,20 +321,20 @@ async fn complete(
         peer_certificate: certificate.to_vec(),
         ..candidate.server
     };
-    let actor = Actor::server(keyring.node_id());
+    let proposer = Proposer::server(guard.consensus.node_id());
     let admit = AdmitServer {
         server: Some(server),
         wrapped_data_key: Some(wrapped),
         ..AdmitServer::default()
     };
     guard
-        .propose(actor, command::Body::AdmitServer(admit), None)
+        .propose(proposer, command::Body::AdmitServer(admit), None)
         .await?;
     Ok(())
 }
 
 fn sha256(bytes: &[u8]) -> Vec<u8> {
-    digest(&SHA256, bytes).as_ref().to_vec()
+    Sha256::digest(bytes).to_vec()
 }
 
 #[cfg(test)]

@@ -15,8 +15,6 @@ use tokio::time::Instant;
 
 use crate::health::micros;
 
-/// Metadata of `GetStatus` that requests a probe. Older releases ignore it.
-pub const PROBE_COMMIT_HEADER: &str = "mintmark-probe-commit";
 /// How long a result is reused.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -94,15 +92,16 @@ fn failed(error: &str) -> CommitProbe {
 
 #[cfg(test)]
 mod tests {
+    use mintmark_state::State;
+
     use super::*;
-    use crate::api::fixture::TestServer;
-    use crate::state::State;
+    use crate::tests::fixture::TestServer;
 
     #[tokio::test(start_paused = true)]
     async fn a_probe_commits_one_command_a_second_and_no_audit_event() {
         let server = TestServer::new().await;
-        let consensus = server.context.consensus.clone();
-        let prober = CommitProber::new(consensus.clone(), server.context.tasks.clone());
+        let consensus = server.consensus.clone();
+        let prober = CommitProber::new(consensus.clone(), server.serving.clone());
         let counts =
             || consensus.read(|state: &State| (state.position().index, state.audit_size()));
         let (commands, events) = counts();

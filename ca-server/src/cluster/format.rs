@@ -1,4 +1,4 @@
-//! Raises the cluster format (`state::format`) once every server has been upgraded.
+//! Raises the cluster format (`mintmark_state::format`) once every server has been upgraded.
 //!
 //! The format only rises to a version that every server has recently reported as supported
 //! (`mintmark_consensus::formats`). This happens automatically one day after the last upgrade, which leaves time to
@@ -7,15 +7,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_access::proposer::Proposer;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_proto::mintmark::raft::v1::{Actor, RaiseFormat, Refusal, command};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_state::{FORMAT_NEWEST, State};
 use tokio::time::Instant;
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_NEWEST, State};
 
 /// How often the leader checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,7 +78,7 @@ pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
 ///
 /// # Errors
 /// If a server is unreachable or has not been upgraded.
-pub async fn upgrade_format_now(guard: &RequestGuard, actor: Actor) -> Result<u32, ApiError> {
+pub async fn upgrade_format_now(guard: &RequestGuard, proposer: Proposer) -> Result<u32, ApiError> {
     let now = guard.consensus.read(State::format_version);
     let refused = |detail: String| ApiError::Refused {
         kind: Refusal::Conflict,
@@ -89,7 +90,7 @@ pub async fn upgrade_format_now(guard: &RequestGuard, actor: Actor) -> Result<u3
     };
     if format > now {
         let body = command::Body::RaiseFormat(RaiseFormat { format });
-        guard.propose(actor, body, None).await?;
+        guard.propose(proposer, body, None).await?;
         return Ok(format);
     }
     if format < FORMAT_NEWEST {

@@ -299,13 +299,23 @@ async fn request_within<T>(
 mod tests {
     #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
+    use mintmark_identity::authority_key::AuthorityKey;
     use mintmark_identity::entropy::SeededEntropy;
     use mintmark_identity::statement::sign_trust_statement;
 
+    struct TrustDomainKey {
+        key: AuthorityKey,
+        certificate: Vec<u8>,
+    }
+    use mintmark_identity::svid::x509::authority::self_signed_authority;
+    use mintmark_identity::svid::x509::peer_certificate::{
+        UNLIMITED_VALIDITY, prepare_peer_certificate,
+    };
+    use mintmark_identity::svid::x509::serial::Serial;
+    use mintmark_identity::svid::x509::subject::CaSubject;
     use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 
     use super::*;
-    use mintmark_vault::trust_domain_key::TrustDomainKey;
 
     const NOW: Timestamp = Timestamp::from_unix_secs(1_800_000_000);
 
@@ -316,8 +326,13 @@ mod tests {
 
     fn fixture() -> Fixture {
         let trust_domain = TrustDomain::parse("example.org").unwrap();
-        let key = TrustDomainKey::generate(&trust_domain, &SeededEntropy::new(1)).unwrap();
-        let pin = trust_domain_key_pin(&CaCertificate::parse(key.certificate()).unwrap()).unwrap();
+        let key = AuthorityKey::generate(true).unwrap();
+        let (serial, subject) = (Serial::draw(&SeededEntropy::new(1)), CaSubject::default());
+        let certificate =
+            self_signed_authority(&trust_domain, &key, serial, UNLIMITED_VALIDITY, &subject)
+                .unwrap();
+        let key = TrustDomainKey { key, certificate };
+        let pin = trust_domain_key_pin(&CaCertificate::parse(&key.certificate).unwrap()).unwrap();
         let address = Address::parse("127.0.0.1:8081").unwrap();
         Fixture {
             target: JoinTarget {
@@ -339,12 +354,12 @@ mod tests {
         };
         change(&mut statement);
         let statement = statement.encode_to_vec();
-        let signatures = sign_trust_statement(key.key(), &statement).unwrap();
+        let signatures = sign_trust_statement(&key.key, &statement).unwrap();
         GetStatementResponse {
             statement,
             native_signature: signatures.native,
             alternative_signature: signatures.alternative,
-            trust_domain_key_certificate: key.certificate().to_vec(),
+            trust_domain_key_certificate: key.certificate.clone(),
         }
     }
 
@@ -355,13 +370,16 @@ mod tests {
             epoch: 1,
             node_id: 2,
         };
-        let peer_certificate = key.certify_peer(&name, spki, &SeededEntropy::new(3));
+        let issuer = CaCertificate::parse(&key.certificate).unwrap();
+        let serial = Serial::draw(&SeededEntropy::new(3));
+        let prepared = prepare_peer_certificate(&name, spki, serial, UNLIMITED_VALIDITY, &issuer);
+        let peer_certificate = prepared.unwrap().sign(&key.key);
         JoinResponse {
             node_id: 2,
             cluster_id: vec![9; 16],
             trust_domain: "example.org".into(),
             peer_certificate: peer_certificate.unwrap(),
-            trust_domain_key_certificate: key.certificate().to_vec(),
+            trust_domain_key_certificate: key.certificate.clone(),
             epoch: 1,
             ..JoinResponse::default()
         }
@@ -384,7 +402,7 @@ mod tests {
             (place(&other, &spki), "another key made it"),
             (
                 JoinResponse {
-                    trust_domain_key_certificate: f.key.certificate().to_vec(),
+                    trust_domain_key_certificate: f.key.certificate.clone(),
                     ..place(&other, &spki)
                 },
                 "another key made the certificate",

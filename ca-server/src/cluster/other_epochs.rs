@@ -8,48 +8,62 @@
 //! alarm. The job only reports the split; an operator must resolve it.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mintmark_consensus::Consensus;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::cluster::v1::OtherPart;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
+use mintmark_signer::authority::statement::trust_domain_pin;
+use mintmark_state::State;
+use tokio_util::sync::CancellationToken;
 
 use super::join::{self, JoinTarget};
-use crate::authority::statement::trust_domain_pin;
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// How often other servers are probed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout of each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Probes for other epochs until shutdown.
-pub async fn watch_for_other_epochs(context: ServerContext) {
-    let mut schedule = PeriodicSchedule::new(
-        CHECK_INTERVAL,
-        LoopWaker::new(),
-        context.tasks.cancellation_token(),
-    );
+/// The servers that were found running in another epoch. Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub struct OtherEpochs(Arc<Mutex<Vec<OtherPart>>>);
+
+impl OtherEpochs {
+    #[must_use]
+    pub fn servers(&self) -> Vec<OtherPart> {
+        self.lock().clone()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<OtherPart>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Probes for other epochs until `stop` is cancelled.
+pub async fn watch_for_other_epochs(
+    host: Host,
+    consensus: Consensus,
+    other_epochs: OtherEpochs,
+    stop: CancellationToken,
+) {
+    let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
     let mut suspected = Vec::new();
     while schedule.next().await {
-        let answering = context.consensus.reachable_members();
-        let asked = context
-            .consensus
-            .read(|state| EpochSearch::of(state, &answering));
+        let answering = consensus.reachable_members();
+        let asked = consensus.read(|state| EpochSearch::of(state, &answering));
         let Some(search) = asked else { continue };
-        let found = search.run(&context.host).await;
+        let found = search.run(&host).await;
         // Require two consecutive sightings: a server that has just started learns of a new epoch slightly late.
         let (certain, new): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|one| suspected.contains(one));
         suspected = [&*certain, &new].concat();
-        let known = context
-            .job_failures
-            .set_servers_in_other_epochs(certain.clone());
+        let known = std::mem::replace(&mut *other_epochs.lock(), certain.clone());
         for part in certain.iter().filter(|part| !known.contains(part)) {
             warn_of_other_part(part, search.epoch);
         }
@@ -116,13 +130,13 @@ impl EpochSearch {
 
     async fn run(&self, host: &Host) -> Vec<OtherPart> {
         let asked = self.servers.iter().map(async |(name, address)| {
-            let door = JoinTarget {
+            let target = JoinTarget {
                 address: Address::parse(address).ok()?,
                 pin: self.pin,
                 trust_domain: self.trust_domain.clone(),
             };
             let answer =
-                tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch_and_log_key(host, &door))
+                tokio::time::timeout(PROBE_TIMEOUT, join::fetch_epoch_and_log_key(host, &target))
                     .await;
             let (epoch, log_key) = answer.ok()?.ok()?;
             // Two servers that were recovered separately have the same epoch number but different logs.

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_consensus::{Consensus, RaftRole};
+use mintmark_proto::header::VOTERS_MAX;
 use mintmark_proto::mintmark::raft::v1::{Actor, ForgetServer, Refusal, command};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-
-use crate::state::State;
+use mintmark_state::State;
 
 /// Interval between runs when nothing changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -20,8 +20,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
 /// Retry delay after a failed promotion or removal. Short, since the member may have almost caught up.
 const STUCK_PAUSE: Duration = Duration::from_millis(200);
-/// Voters beyond this number only slow the log down.
-pub const VOTERS_MAX: usize = 5;
 
 /// One step toward the desired membership.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! The server is marked as leaving in the state, then leaves the Raft group, and only then is its record deleted. Its
 //! vote may be needed until the membership has changed, especially in a cluster of two. Any leader can continue the
-//! process (`reconcile`), and `authority::rotation` replaces keys that the server may have kept.
+//! process (`reconcile`), and the signer's rotation job replaces keys that the server may have kept.
 //!
 //! Removal is rejected without a quorum. The command would otherwise wait in an isolated leader's log, and unexpectedly
 //! remove a healthy server once the quorum returns.
@@ -10,13 +10,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mintmark_access::proposer::Proposer;
 use mintmark_consensus::{ClockState, Consensus, ProposeError};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
-use mintmark_proto::mintmark::raft::v1::{Actor, Refusal, RemoveServer, command};
+use mintmark_proto::mintmark::raft::v1::{Refusal, RemoveServer, command};
+use mintmark_state::State;
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 /// How long a caller waits for the server to leave. With a quorum, that takes a moment.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +29,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fails if the cluster rejects the command or could not operate without this server.
 pub async fn remove_server(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     request: &RemoveServerRequest,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
@@ -49,7 +50,7 @@ pub async fn remove_server(
         compromised,
     };
     let body = command::Body::RemoveServer(body);
-    guard.propose(actor, body, idempotency_key).await?;
+    guard.propose(proposer, body, idempotency_key).await?;
     let left = wait_until_server_removed(&guard.consensus, node_id);
     let timeout = guard.consensus.extend_timeout(REMOVAL_TIMEOUT);
     Ok(tokio::time::timeout(timeout, left).await.is_ok())

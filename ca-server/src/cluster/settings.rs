@@ -2,23 +2,23 @@
 //!
 //! An update changes only the settings that it specifies, and inconsistent TTLs are rejected. A configuration file only
 //! provides the initial settings (`app::create_cluster`) and has no effect on them afterwards. The effects of a change
-//! are in `state::settings`.
+//! are in `mintmark_state::settings`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mintmark_access::proposer::Proposer;
 use mintmark_identity::validity::{RequestedTtls, TtlError, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::{ChangeSettingsRequest, TextList};
-use mintmark_proto::mintmark::raft::v1::{Actor, ChangeSettings, Refusal, command};
+use mintmark_proto::mintmark::raft::v1::{ChangeSettings, Refusal, command};
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Provider, Settings};
 use mintmark_runtime::http::address::WebAddress;
+use mintmark_state::{SettingChange, State, diff_settings};
 
 use crate::config::Config;
 use crate::config::checked::check_issuer;
 use crate::request::error::ApiError;
 use crate::request::{RequestGuard, check_accepted};
-use crate::state::State;
-pub use crate::state::{RETENTION_FOREVER, to_key_values};
 
 /// The CLI command that shows and changes the settings.
 const COMMAND: &str = "mintmark cluster settings";
@@ -215,7 +215,7 @@ impl SettingsUpdate {
 /// If the settings are inconsistent, were changed concurrently, or there is no quorum.
 pub async fn update_settings(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     settings_update: &SettingsUpdate,
 ) -> Result<(Settings, Settings), ApiError> {
     let read = guard.consensus.read_index().await;
@@ -231,36 +231,15 @@ pub async fn update_settings(
     if after == before {
         return Ok((before, after));
     }
-    let predicted = |state: &State| state.precheck_settings(&actor, &after);
+    let predicted = |state: &State| state.precheck_settings(&proposer.actor, &after);
     check_accepted(&guard.consensus.read(predicted))?;
     let body = command::Body::ChangeSettings(ChangeSettings {
         settings: Some(after.clone()),
         expected_revision: before.revision,
     });
-    guard.propose(actor, body, None).await?;
+    guard.propose(proposer, body, None).await?;
     let revision = before.revision.saturating_add(1);
     Ok((before, Settings { revision, ..after }))
-}
-
-/// A setting whose value differs between two versions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SettingChange {
-    /// The setting's configuration key.
-    pub key: &'static str,
-    /// Value before the change.
-    pub before: String,
-    /// Value after the change.
-    pub after: String,
-}
-
-/// Lists the settings that differ.
-#[must_use]
-pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> {
-    let pairs = to_key_values(before).into_iter().zip(to_key_values(after));
-    let changed = pairs.filter(|((_, before), (_, after))| before != after);
-    changed
-        .map(|((key, before), (_, after))| SettingChange { key, before, after })
-        .collect()
 }
 
 /// Settings that differ between a server's file and the cluster, with the command that aligns them.

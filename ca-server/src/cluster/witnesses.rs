@@ -1,18 +1,19 @@
 //! Shows and changes the witness settings of the audit log.
 //!
 //! A policy with an invalid witness URL is rejected before it is proposed. `mintmark_audit::witnesses` contacts the
-//! witnesses, and `state::witnesses` defines what happens when they are unavailable.
+//! witnesses, and `mintmark_state::witnesses` defines what happens when they are unavailable.
 
+use mintmark_access::proposer::Proposer;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{ChangeWitnessesRequest, Witnesses};
-use mintmark_proto::mintmark::raft::v1::{Actor, ChangeWitnesses, command};
+use mintmark_proto::mintmark::raft::v1::{ChangeWitnesses, command};
 use mintmark_proto::mintmark::state::v1::WitnessSettings;
 use mintmark_runtime::http::address::BaseUrl;
+use mintmark_state::{DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, State};
 use mintmark_tlog::witness_policy::WitnessPolicy;
 
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, State};
 
 /// Applies the fields that are set. An empty request changes nothing, but catches up with the leader so that the status
 /// is current.
@@ -21,7 +22,7 @@ use crate::state::{DEFAULT_QUORUM_OUTAGE_MAX, DEFAULT_RENEWAL_GRACE, State};
 /// If the change is invalid, or there is no quorum.
 pub async fn change_witnesses(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     request: ChangeWitnessesRequest,
 ) -> Result<(), ApiError> {
     if let Some(policy) = &request.policy {
@@ -37,7 +38,7 @@ pub async fn change_witnesses(
         limit_seconds: request.limit_seconds,
         grace_seconds: request.grace_seconds,
     });
-    guard.propose(actor, body, None).await.map(drop)
+    guard.propose(proposer, body, None).await.map(drop)
 }
 
 fn check_addresses(policy: &[u8]) -> Result<(), ApiError> {

@@ -10,33 +10,32 @@ use std::time::Duration;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::web::ServedTiles;
+use mintmark_backup::schedule::BackupConfig;
 use mintmark_consensus::RaftTiming;
+use mintmark_federation::settings::FederationSettings;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
+use mintmark_kubernetes::publication::BundlePublication;
+use mintmark_kubernetes::settings::KubernetesSettings;
+use mintmark_pages::StatusPageAudience;
+use mintmark_proto::header::DEFAULT_API_PORT;
 use mintmark_proto::mintmark::state::v1::PqMode;
 use mintmark_runtime::config::DurationText;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use mintmark_runtime::telemetry::LogFormat;
-use mintmark_vault::kek::{KekSource, PassphraseCost, PassphraseSource};
+use mintmark_signer::authority::upstream::UpstreamSetting;
+use mintmark_signer::authority::upstream::disk::{DiskAuthority, DiskAuthorityFiles};
+use mintmark_signer::kek::{KekSource, PassphraseCost, PassphraseSource};
+use mintmark_state::BACKUP_RECIPIENTS_MAX;
 
-use super::audience::StatusPageAudience;
 use super::faults::{ConfigErrors, ConfigFaultCollector};
 use super::limits::Limits;
 use super::openid::OpenIdListener;
 use super::sinks::SinkConfig;
 use super::{RawBackup, RawConfig, RawJoin, RawKek, RawSignIn, RawUpstream};
-use crate::authority::upstream::UpstreamSetting;
-use crate::authority::upstream::disk::{DiskAuthority, DiskAuthorityFiles};
-use crate::backup::age::AgeRecipient;
-use crate::federation::settings::FederationSettings;
-use crate::kubernetes::settings::KubernetesSettings;
-use crate::publication::BundlePublication;
-use crate::state::BACKUP_RECIPIENTS_MAX;
 
-/// Default port of the server API, SPIRE's.
-pub const DEFAULT_API_PORT: u16 = 8081;
 /// Default port between servers.
 pub const DEFAULT_PEER_PORT: u16 = 8082;
 pub const DEFAULT_SERVER_NAME: &str = "server";
@@ -181,17 +180,6 @@ pub struct SignInSettings {
     pub scopes: Option<Vec<String>>,
     /// Local port for the browser redirect, or 0 for any.
     pub callback_port: u16,
-}
-
-/// Settings for automatic backups.
-#[derive(Debug, Clone)]
-pub struct BackupConfig {
-    pub dir: PathBuf,
-    pub interval: Duration,
-    /// Number of backups to keep.
-    pub keep_count: usize,
-    /// Recipients that backups are encrypted for.
-    pub recipients: Vec<AgeRecipient>,
 }
 
 /// Looks up an environment variable.

@@ -7,7 +7,7 @@ use mintmark_runtime::grpc::ConnectionLimits;
 use serde::Deserialize;
 
 use super::faults::ConfigFaultCollector;
-use crate::issuance::limits::{RequestLimit, RequestLimits};
+use crate::request_limits::{RequestLimit, RequestLimits};
 
 pub const CONNECTIONS: &str = "limits.connections";
 pub const HANDSHAKES: &str = "limits.handshakes";

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use mintmark_federation::web_certificate::WebCertificateFiles;
 use mintmark_runtime::network::Address;
 use serde::Deserialize;
 
 use super::faults::ConfigFaultCollector;
-use super::web_certificate_files::WebCertificateFiles;
 
 /// `[openid]`
 #[derive(Debug, Clone, Default, Deserialize)]

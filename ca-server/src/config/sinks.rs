@@ -6,10 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mintmark_audit::sink::endpoint::{SYSTEMD_CREDENTIALS_DIRECTORY, WebEndpoint};
+use mintmark_audit::sink::endpoint::WebEndpoint;
 use mintmark_audit::sink::http::BodyFormat;
 use mintmark_audit::sink::view::ActionFilter;
 use mintmark_consensus::SINKS_MAX;
+use mintmark_events::action::is_action_pattern;
+use mintmark_runtime::config::SYSTEMD_CREDENTIALS_DIRECTORY;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::network::Address;
 use rustls_pki_types::ServerName;
@@ -287,14 +289,6 @@ impl SinkConfigReader {
             hides_spiffe_ids,
         });
     }
-}
-
-/// Returns true if `text` is a well-formed action name, optionally ending in `*`.
-#[must_use]
-pub fn is_action_pattern(text: &str) -> bool {
-    let name = text.strip_suffix('*').unwrap_or(text);
-    let is_letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-_".contains(c);
-    name.contains('.') && name.chars().all(is_letter)
 }
 
 impl RawSinkFile {

@@ -15,8 +15,7 @@ use mintmark_proto::mintmark::raft::v1::acknowledge_bundle::Acknowledgement;
 use mintmark_proto::mintmark::raft::v1::{AcknowledgeBundle, Actor, command};
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-
-use crate::state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_WITHDRAWALS, State, StatePosition};
+use mintmark_state::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_RELEASE_0_3, State, StatePosition};
 
 /// Minimum interval between commands.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -181,7 +180,7 @@ impl PendingAcknowledgements {
                 {
                     new.configured_pin.clear();
                 }
-                if state.format_version() < FORMAT_WITHDRAWALS {
+                if state.format_version() < FORMAT_RELEASE_0_3 {
                     new.host.clear();
                 }
                 let known = if new.streams {

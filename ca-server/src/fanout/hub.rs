@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Timestamp;
+use mintmark_state::{State, StatePosition, Urgency};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::shared_update::SharedUpdate;
 use super::{EVENTS_PER_ROUND, PushStreams, STALENESS_CHECK_INTERVAL, is_stale};
-use crate::state::{State, StatePosition, Urgency};
 
 /// Streams woken between two yields. Each causes about four polls, and Tokio resumes a yielding task after at most 61.
 const WAKES_PER_YIELD: usize = 8;

@@ -87,8 +87,9 @@ impl Drop for LargeUpdatePermit {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use super::*;
     use mintmark_state::testing::test_spiffe_id;
+
+    use super::*;
 
     #[test]
     fn large_updates_are_shed_while_the_server_or_the_agent_has_too_many() {

@@ -4,8 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_proto::mintmark::agent::v1 as wire;
-
-use crate::state::{PrivilegedIds, State, StatePosition, Urgency};
+use mintmark_state::{PrivilegedIds, State, StatePosition, Urgency};
 
 /// The trust bundle, the tainted authorities and the defaults at one position.
 #[derive(Debug)]

@@ -12,10 +12,10 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agent::v1 as wire;
+use mintmark_state::{EntryCursor, EntryDelta, Event, NAMESAKES_MAX, State, StatePosition};
 
 use super::EVENTS_PER_ROUND;
 use super::shared_update::SharedUpdate;
-use crate::state::{EntryCursor, EntryDelta, Event, NAMESAKES_MAX, State, StatePosition};
 
 /// What an agent has been told so far. Its size does not depend on the number of the agent's entries.
 #[derive(Debug, Default)]

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::task::periodic::LoopWaker;
-
-use crate::state::Urgency;
+use mintmark_state::Urgency;
 
 pub(super) type StreamId = u64;
 

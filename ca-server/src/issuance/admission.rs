@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_access::{Caller, CallerIdentity};
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::urgency::Urgency;
@@ -14,12 +15,10 @@ use mintmark_runtime::rate::{Rate, RateLimiter};
 use mintmark_runtime::work_queue::{
     Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads,
 };
-use thiserror::Error;
+use mintmark_signer::issuance::batch::{BATCH_INTENTS_MAX, LoadShedder, Overloaded};
 
-use super::batch::BATCH_INTENTS_MAX;
-use super::limits::RequestLimit;
 use crate::metrics::Metrics;
-use crate::policy::{Caller, CallerIdentity};
+use crate::request_limits::RequestLimit;
 
 /// SVIDs that each worker thread may be preparing: a few milliseconds of work.
 const SVIDS_PER_THREAD: usize = 128;
@@ -33,13 +32,6 @@ const URGENT_RATE: Rate = Rate {
     per_second: 10,
 };
 
-/// The request was shed. Nothing was issued or logged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the server is overloaded; retry in {} ms", .retry_after.as_millis())]
-pub struct Overloaded {
-    pub retry_after: Duration,
-}
-
 /// Admission control of one server. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Admission {
@@ -48,6 +40,14 @@ pub struct Admission {
     entropy: Arc<dyn Entropy>,
     /// Shared, because every stream holds clones of this.
     metrics: Arc<Metrics>,
+}
+
+impl LoadShedder for Admission {
+    fn shed(&self, count: usize) -> Overloaded {
+        self.metrics.count_limit_hit(RequestLimit::QueueWait);
+        let retry_after = self.queue.retry_hint(count, draw_u64(&*self.entropy));
+        Overloaded { retry_after }
+    }
 }
 
 impl Admission {
@@ -114,14 +114,6 @@ impl Admission {
         let key = caller.rate_limit_key();
         self.admit(Priority::Unauthenticated, &key, ENROLMENT_COST)
             .await
-    }
-
-    /// Records that `count` SVIDs were shed, and returns the error for their caller.
-    #[must_use]
-    pub fn shed(&self, count: usize) -> Overloaded {
-        self.metrics.count_limit_hit(RequestLimit::QueueWait);
-        let retry_after = self.queue.retry_hint(count, draw_u64(&*self.entropy));
-        Overloaded { retry_after }
     }
 
     fn claim_urgency(&self, key: &str, cost: usize) -> Priority {

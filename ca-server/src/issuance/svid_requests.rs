@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_access::{AgentCaller, Permit};
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::Audience;
@@ -14,17 +15,18 @@ use mintmark_identity::svid::x509::csr::CsrError;
 use mintmark_proto::urgency::Urgency;
 use mintmark_runtime::rate::RateLimiter;
 use mintmark_runtime::work_queue::WorkSlot;
+use mintmark_signer::issuance::batch::{CommitError, Overloaded};
+use mintmark_signer::issuance::release::{SignedJwt, SignedX509};
+use mintmark_signer::issuance::subject::SvidSubject;
+use mintmark_signer::issuance::{IssueError, JwtRequest, SvidIssuer, X509Request};
 use thiserror::Error;
 
-use super::admission::{Admission, Overloaded};
-use super::batch::CommitError;
+use super::admission::Admission;
 use super::entry_counts::EntryCounts;
-use super::limits::{RequestLimit, RequestLimits, SVID_BATCH_MAX, per_agent_rate, sustained_rate};
-use super::release::{SignedJwt, SignedX509};
-use super::subject::SvidSubject;
-use super::{IssueError, JwtRequest, SvidIssuer, X509Request};
 use crate::metrics::Metrics;
-use crate::policy::{AgentCaller, Permit};
+use crate::request_limits::{
+    RequestLimit, RequestLimits, SVID_BATCH_MAX, per_agent_rate, sustained_rate,
+};
 
 /// A failed SVID request.
 #[derive(Debug, Error)]

@@ -8,10 +8,10 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::api::fixture::TestServer;
+use crate::tests::fixture::TestServer;
 
 async fn get(server: &TestServer, path: &str) -> (StatusCode, String) {
-    let router = openid_router(server.context.consensus.clone());
+    let router = openid_router(server.consensus.clone());
     let request = Request::get(path).body(Body::empty()).unwrap();
     let answer = router.oneshot(request).await.unwrap();
     let status = answer.status();
@@ -37,7 +37,7 @@ async fn strangers_get_two_documents_and_nothing_else() {
     // A proxy may hand the whole path on.
     let keys = json(&get(&server, "/prod/keys").await);
     let active = |kind| {
-        let consensus = &server.context.consensus;
+        let consensus = &server.consensus;
         consensus.read(|state| state.active_authority(kind).unwrap().id.clone())
     };
     assert_eq!(keys["keys"][0]["kid"], active(AuthorityKind::Jwt));

@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_access::Action;
 use mintmark_consensus::Consensus;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordSocketUse, actor, command};
 use mintmark_runtime::task::Tasks;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-
-use crate::policy::Action;
 
 /// Minimum interval between events for the same action.
 const RECORD_INTERVAL: Duration = Duration::from_secs(60);

@@ -1,91 +1,50 @@
 //! Turns an RPC that needs approval into an approval request, and returns its result once it is approved
 //! (`api::approval`).
 //!
-//! The state (`state::approvals`) determines which commands need approval, so no method can omit the check. Calls with
-//! the same idempotency key map to one request, and repeating the call after the last approval returns the action's
-//! result.
+//! The state (`mintmark_state::approvals`) determines which commands need approval, so no method can omit the check.
+//! Calls with the same idempotency key map to one request, and repeating the call after the last approval returns the
+//! action's result.
 
 use std::mem::discriminant;
 
-use axum::extract::Request;
-use axum::middleware::Next;
-use axum::response::Response;
-use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use http::HeaderMap;
+use mintmark_access::Permit;
+use mintmark_access::proposer::{ApprovalHeaders, Proposer};
 use mintmark_consensus::AppliedProposal;
-use mintmark_identity::approval::RequestId;
+use mintmark_governance::approval::RequestId;
 use mintmark_identity::clock::Timestamp;
+use mintmark_proto::header::{EMERGENCY_HEADER, IDEMPOTENCY_HEADER, REASON_HEADER};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, AllowOnce};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, OpenRequest};
 use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_state::{State, decode_action, encode_action};
+use tonic::metadata::MetadataMap;
 
 use super::error::ApiError;
-use super::{IDEMPOTENCY_HEADER, RequestGuard, check_accepted};
-use crate::policy::Permit;
-use crate::state::{State, decode_action, encode_action};
+use super::{RequestGuard, check_accepted};
 
-/// Request metadata with the UTF-8 reason that approvers are shown.
-pub const REASON_HEADER: &str = "mintmark-reason-bin";
-/// Request metadata that executes an action immediately, subject to later confirmation. The reason justifies it.
-pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
-
-tokio::task_local! {
-    /// The approval metadata of the current RPC.
-    static CALL: ApprovalHeaders;
-}
-
-/// Approval metadata of an RPC.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ApprovalHeaders {
-    /// The idempotency key, which becomes the request ID.
-    pub idempotency_key: Option<[u8; 16]>,
-    pub reason: String,
-    pub emergency: bool,
-}
-
-impl ApprovalHeaders {
-    fn from_headers(headers: &HeaderMap) -> Self {
-        let key = headers.get(IDEMPOTENCY_HEADER);
-        let key = key.and_then(|key| <[u8; 16] as hex::FromHex>::from_hex(key).ok());
-        let reason = headers.get(REASON_HEADER).and_then(|value| {
-            let text = value.as_bytes();
-            let bytes = STANDARD
-                .decode(text)
-                .or_else(|_| STANDARD_NO_PAD.decode(text));
-            String::from_utf8(bytes.ok()?).ok()
-        });
-        Self {
-            idempotency_key: key,
-            reason: reason.unwrap_or_default(),
-            emergency: headers.contains_key(EMERGENCY_HEADER),
-        }
+/// Reads the approval metadata of an RPC. Malformed values count as absent.
+pub(super) fn approval_headers(metadata: &MetadataMap) -> ApprovalHeaders {
+    let key = metadata.get(IDEMPOTENCY_HEADER);
+    let reason = metadata.get_bin(REASON_HEADER);
+    let reason = reason.and_then(|value| String::from_utf8(value.to_bytes().ok()?.to_vec()).ok());
+    ApprovalHeaders {
+        idempotency_key: key.and_then(|key| hex::FromHex::from_hex(key.as_bytes()).ok()),
+        reason: reason.unwrap_or_default(),
+        emergency: metadata.contains_key(EMERGENCY_HEADER),
     }
-
-    /// Runs `work` with these headers as the current RPC's approval metadata.
-    pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
-        CALL.scope(self, work).await
-    }
-}
-
-/// Middleware that makes a request's approval metadata available to its handler.
-pub async fn with_approval_headers(request: Request, next: Next) -> Response {
-    let terms = ApprovalHeaders::from_headers(request.headers());
-    terms.scope(next.run(request)).await
 }
 
 impl RequestGuard {
     /// Requests approval for an action on the caller's behalf. Returns the action's result if it has been approved.
     pub(super) async fn propose_with_approval(
         &self,
-        actor: Actor,
+        proposer: Proposer,
         action: Body,
-        idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ApiError> {
-        let (mut proposed, request) = self.request(actor, action, idempotency_key).await?;
+        let (mut proposed, request) = self.open_request(proposer, action).await?;
         let result = |state: &State| state.request_result(&request);
         proposed.result = self.consensus.read(result);
         check_accepted(&proposed.result)?;
@@ -93,18 +52,22 @@ impl RequestGuard {
     }
 
     /// Authorizes an action that uses this server's secrets, either immediately or after approval. The subsequent
-    /// command must use the returned actor.
+    /// command must use the returned proposer.
     ///
     /// # Errors
     /// [`ApiError::ApprovalNeeded`] while approval is pending.
-    pub async fn authorize_once(&self, actor: Actor, action: Allowed) -> Result<Actor, ApiError> {
+    pub async fn authorize_once(
+        &self,
+        proposer: Proposer,
+        action: Allowed,
+    ) -> Result<Proposer, ApiError> {
         let body = Body::AllowOnce(AllowOnce {
             action: Some(action.clone()),
         });
-        let mut actor = Box::pin(self.evaluate_site_policy(actor, &body, None)).await?;
-        let needs_approval = |state: &State| state.needs_approval(&actor, &body);
+        let mut proposer = Box::pin(self.evaluate_site_policy(proposer, &body)).await?;
+        let needs_approval = |state: &State| state.needs_approval(&proposer.actor, &body);
         if self.consensus.read(needs_approval) {
-            let (_, request) = Box::pin(self.request(actor.clone(), body, None)).await?;
+            let (_, request) = Box::pin(self.open_request(proposer.clone(), body)).await?;
             // From format 7, `apply()` counts the approvals again too.
             let now = self.host.clock.now();
             if self
@@ -116,11 +79,13 @@ impl RequestGuard {
                     outcome: describe_final_state(RequestState::Void),
                 });
             }
-            actor.approved_request = request.id;
+            proposer.actor.approved_request = request.id;
         }
-        Ok(self
+        let Proposer { actor, approval } = proposer;
+        let actor = self
             .consensus
-            .read(|state| state.actor_carrying_out(actor, action)))
+            .read(|state| state.actor_carrying_out(actor, action));
+        Ok(Proposer { actor, approval })
     }
 
     /// Like `authorize_once`, for a permit.
@@ -132,62 +97,47 @@ impl RequestGuard {
         permit: Permit,
         action: Allowed,
     ) -> Result<Permit, ApiError> {
-        let actor = self.authorize_once(permit.actor().clone(), action).await?;
-        Ok(permit.with_authorized_actor(actor))
+        let proposer = self.authorize_once(permit.proposer(), action).await?;
+        Ok(permit.with_authorized_actor(proposer.actor))
     }
 
     /// Returns true if this call repeats the actor's earlier request for this action, which may have been executed
     /// since.
     #[must_use]
-    pub fn continues_approval_request(&self, actor: &Actor, action: &Body) -> bool {
-        self.find_earlier_request(actor, action, None).is_some()
+    pub fn continues_approval_request(&self, proposer: &Proposer, action: &Body) -> bool {
+        self.find_earlier_request(proposer, action).is_some()
     }
 
     /// Finds the request for this action that an earlier call with the same key opened. Its result applies to this call
     /// too.
     pub(super) fn find_earlier_request(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         action: &Body,
-        idempotency_key: Option<[u8; 16]>,
     ) -> Option<ActionRequest> {
-        let key = idempotency_key
-            .or_else(|| CALL.try_with(|terms| terms.idempotency_key).ok().flatten())?;
-        let id = RequestId::from_bytes(key);
+        let id = RequestId::from_bytes(proposer.approval.idempotency_key?);
         let known = self.consensus.read(|state| {
             // Without an approval rule, the action is executed again instead of taking the request's result.
             state.approval_rule()?;
             state.action_request(&id).cloned()
         });
-        known.filter(|known| is_request_for(known, actor, action))
+        known.filter(|known| is_request_for(known, &proposer.actor, action))
     }
 
     /// Opens a request unless an earlier call already did, and returns it if it has been approved.
-    async fn request(
-        &self,
-        actor: Actor,
-        action: Body,
-        idempotency_key: Option<[u8; 16]>,
-    ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
-        let terms = CALL.try_with(Clone::clone).unwrap_or_default();
-        let terms = ApprovalHeaders {
-            idempotency_key: idempotency_key.or(terms.idempotency_key),
-            ..terms
-        };
-        self.open_request(actor, action, terms).await
-    }
-
-    /// Like `request`, with explicit approval metadata.
     ///
     /// # Errors
     /// [`ApiError::ApprovalNeeded`] while the request is open, and [`ApiError::RequestEnded`] if it ended without being
     /// executed.
     pub async fn open_request(
         &self,
-        actor: Actor,
+        proposer: Proposer,
         action: Body,
-        headers: ApprovalHeaders,
     ) -> Result<(AppliedProposal, ActionRequest), ApiError> {
+        let Proposer {
+            actor,
+            approval: headers,
+        } = proposer;
         let known = match headers.idempotency_key {
             None => None,
             Some(key) => self.find_repeated(key, &actor, &action).await?,
@@ -206,8 +156,7 @@ impl RequestGuard {
             reason,
             emergency: headers.emergency,
         });
-        let proposed = self.consensus.propose(body, actor, None).await;
-        let proposed = proposed?;
+        let proposed = self.consensus.propose(body, actor, None).await?;
         check_accepted(&proposed.result)?;
         let request = self
             .consensus
@@ -258,7 +207,9 @@ fn is_request_for(request: &ActionRequest, actor: &Actor, action: &Body) -> bool
 
 /// Returns true if two commands could result from the same call.
 fn is_same_action(known: &Body, new: &Body) -> bool {
-    let is_same = |(one, other): (&Entry, &Entry)| without_drawn(one) == without_drawn(other);
+    let is_same = |(one, other): (&Entry, &Entry)| {
+        without_generated_fields(one) == without_generated_fields(other)
+    };
     match (known, new) {
         (Body::CreateEntries(known), Body::CreateEntries(new)) => {
             known.entries.len() == new.entries.len()
@@ -272,7 +223,7 @@ fn is_same_action(known: &Body, new: &Body) -> bool {
     }
 }
 
-fn without_drawn(entry: &Entry) -> Entry {
+fn without_generated_fields(entry: &Entry) -> Entry {
     Entry {
         id: String::new(),
         created_at_seconds: 0,
@@ -298,13 +249,17 @@ pub fn describe_final_state(state: RequestState) -> &'static str {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use base64::Engine as _;
+    use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+    use http::HeaderMap;
+
     use super::*;
 
     #[test]
     fn a_call_says_why_and_whether_it_is_urgent() {
         let mut headers = HeaderMap::new();
         assert_eq!(
-            ApprovalHeaders::from_headers(&headers),
+            approval_headers(&MetadataMap::from_headers(headers.clone())),
             ApprovalHeaders::default()
         );
         headers.insert(IDEMPOTENCY_HEADER, "07".repeat(16).parse().unwrap());
@@ -314,9 +269,9 @@ mod tests {
             STANDARD_NO_PAD.encode("clé volée"),
         ] {
             headers.insert(REASON_HEADER, reason.parse().unwrap());
-            let terms = ApprovalHeaders::from_headers(&headers);
-            assert_eq!(terms.reason, "clé volée");
-            assert!(terms.emergency && terms.idempotency_key == Some([7; 16]));
+            let approval = approval_headers(&MetadataMap::from_headers(headers.clone()));
+            assert_eq!(approval.reason, "clé volée");
+            assert!(approval.emergency && approval.idempotency_key == Some([7; 16]));
         }
     }
 }

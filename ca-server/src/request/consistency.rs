@@ -4,14 +4,12 @@
 //! that change the caller's own roles. By default, reads are served from this server's applied state, as SPIRE's clients
 //! expect. Decisions that grant access are made in the log instead.
 
+use mintmark_access::{Action, Caller, Permit};
+use mintmark_proto::header::CONSISTENCY_HEADER;
 use tonic::metadata::MetadataMap;
 
 use super::RequestGuard;
 use super::error::ApiError;
-use crate::policy::{self, Action, Caller, Permit};
-
-/// Request metadata that selects the consistency level: `local` (the default) or `linearizable`.
-pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
 
 /// The consistency level that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +46,7 @@ impl RequestGuard {
             Consistency::Local => Ok(false),
             Consistency::Linearizable => {
                 if !permit.is_granted_by_role()
-                    && policy::decide(caller, Action::GetLogInfo).is_err()
+                    && mintmark_access::decide(caller, Action::GetLogInfo).is_err()
                 {
                     self.rate_limit_report(caller)?;
                 }

@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mintmark_access::{AccessDenied, Action, Caller, CallerIdentity};
 use mintmark_consensus::Consensus;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordDenial, Refusal, actor, command};
 use mintmark_runtime::request_log;
 use mintmark_runtime::task::Tasks;
+use mintmark_state::refusal_code;
 use tokio::sync::mpsc;
 
 use super::admin_socket_uses::AdminSocketUseRecorder;
-use crate::policy::{AccessDenied, Action, Caller, CallerIdentity};
-use crate::state::refusal_code;
 
 /// The period over which denials of one kind are summarized.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(60);

@@ -7,41 +7,38 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_access::{AccessDenied, AgentDenial, OperatorDenial};
 use mintmark_attestation::AttestationError;
 use mintmark_attestation::operator::SignInError;
 use mintmark_attestation::program_token::ProgramTokenError;
 use mintmark_consensus::ProposeError;
+use mintmark_federation::refresh::RefreshError;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::svid::x509::csr::CsrError;
 use mintmark_proto::any::to_any;
+use mintmark_proto::code;
+use mintmark_proto::code::Code;
 use mintmark_proto::convert::ConvertError;
 use mintmark_proto::google::rpc::{ErrorInfo, RetryInfo, Status as RpcStatus};
+use mintmark_proto::header::ERROR_DOMAIN;
 use mintmark_proto::mintmark::raft::v1::Refusal;
-use mintmark_proto::spire::types::{
-    PermissionDeniedDetails, Status as ItemStatus, permission_denied_details::Reason,
-};
+use mintmark_proto::spire::types::permission_denied_details::Reason;
+use mintmark_proto::spire::types::{PermissionDeniedDetails, Status as ItemStatus};
 use mintmark_runtime::error_text::append_causes;
 use mintmark_runtime::request_log;
-use mintmark_vault::keyring::KeyringError;
+use mintmark_signer::KeyringError;
+use mintmark_signer::authority::rotation::RotationError;
+use mintmark_signer::authority::statement::MakeStatementError;
+use mintmark_signer::issuance::IssueError;
+use mintmark_signer::issuance::batch::{CommitError, Overloaded};
+use mintmark_signer::issuance::release::ReleaseError;
 use prost::Message;
 use thiserror::Error;
 use tonic::{Code as GrpcCode, Status};
 
-use crate::authority::rotation::RotationError;
-use crate::authority::statement::MakeStatementError;
-use crate::code::{self, Code};
-use crate::federation::refresh::RefreshError;
-use crate::issuance::IssueError;
-use crate::issuance::admission::Overloaded;
-use crate::issuance::batch::CommitError;
-use crate::issuance::limits::SVID_BATCH_MAX;
-use crate::issuance::release::ReleaseError;
 use crate::issuance::svid_requests::SvidRequestError;
-use crate::policy::{AccessDenied, AgentDenial, OperatorDenial};
-
-/// `domain` of our `ErrorInfo`.
-pub const ERROR_DOMAIN: &str = "mintmark";
+use crate::request_limits::SVID_BATCH_MAX;
 
 /// A failed API request.
 #[derive(Debug, Error)]
@@ -441,7 +438,7 @@ fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
     match denied {
         AccessDenied::Unauthenticated { .. } => (code::UNAUTHENTICATED, GrpcCode::PermissionDenied),
         AccessDenied::Forbidden { action, .. }
-            if action.roles() == [crate::policy::CallerRole::Local] =>
+            if action.roles() == [mintmark_access::CallerRole::Local] =>
         {
             (code::LOCAL_ONLY, GrpcCode::PermissionDenied)
         }
@@ -449,7 +446,7 @@ fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
         AccessDenied::ExpiredSvid { .. } => (code::AGENT_EXPIRED, GrpcCode::PermissionDenied),
         // On this code, an agent that missed a revocation resumes with its last key.
         AccessDenied::UntrustedSvid { action, .. }
-            if action.roles().contains(&crate::policy::CallerRole::Agent) =>
+            if action.roles().contains(&mintmark_access::CallerRole::Agent) =>
         {
             (code::AGENT_NOT_ACTIVE, GrpcCode::PermissionDenied)
         }

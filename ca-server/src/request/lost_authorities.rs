@@ -4,18 +4,19 @@
 //! predates the last active authority, the agent presents this statement, whose signing key is in the backup.
 //!
 //! Only statements signed by the trust-domain key for this trust domain and cluster are accepted, and none if that key
-//! may be compromised. Size and novelty are checked before the signature. `state::lost_authorities` decides which
-//! authorities return, and `unrecorded_agent_svid` readmits the agents.
+//! may be compromised. Size and novelty are checked before the signature. `mintmark_state::lost_authorities` decides
+//! which authorities return, and `unrecorded_agent_svid` readmits the agents.
 
+use mintmark_access::proposer::Proposer;
 use mintmark_identity::statement::{StatementSignatures, verify_trust_statement};
 use mintmark_proto::mintmark::agent::v1::{GetStatementResponse, Statement};
-use mintmark_proto::mintmark::raft::v1::{Actor, AdoptAuthorities, command};
+use mintmark_proto::mintmark::raft::v1::{AdoptAuthorities, command};
 use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_signer::authority::statement::trust_domain_pin;
+use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use prost::Message as _;
 
 use super::RequestGuard;
-use crate::authority::statement::trust_domain_pin;
-use crate::state::{FORMAT_WITHDRAWALS, State};
 
 /// Maximum size of a statement. A typical one lists a few authorities of a few kilobytes each.
 const STATEMENT_MAX: usize = 512 * 1024;
@@ -143,7 +144,7 @@ impl RequestGuard {
         let now = self.host.clock.now();
         vouched.authorities = self.consensus.read(|state| {
             let is_restored =
-                state.format_version() >= FORMAT_WITHDRAWALS && state.is_epoch_recent(now);
+                state.format_version() >= FORMAT_RELEASE_0_3 && state.is_epoch_recent(now);
             let lost = is_restored.then(|| state.lost_authorities(&vouched.authorities, now));
             lost.unwrap_or_default()
         });
@@ -151,7 +152,7 @@ impl RequestGuard {
         if count == 0 {
             return;
         }
-        let by_server = Actor::server(self.consensus.node_id());
+        let by_server = Proposer::server(self.consensus.node_id());
         let body = command::Body::AdoptAuthorities(vouched);
         match self.propose(by_server, body, None).await {
             Ok(_) => tracing::info!(count, "authorities were taken back after the restore"),

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_access::{Caller, CallerIdentity};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_runtime::rate::RateLimiter;
 use mintmark_runtime::work_queue::WorkSlot;
 
 use super::RequestGuard;
 use super::error::ApiError;
-use crate::issuance::limits::{RequestLimit, RequestLimits};
-use crate::policy::{Caller, CallerIdentity};
+use crate::request_limits::{RequestLimit, RequestLimits};
 
 /// The token buckets of one server. Clones share them.
 #[derive(Debug, Clone)]

@@ -1,60 +1,55 @@
-//! Evaluates the site policy (`site_policy`) before a command is proposed. The state determines which actions are
-//! subject to it.
+//! Evaluates the site policy (`mintmark_access::site_policy`) before a command is proposed. The state determines which
+//! actions are subject to it.
 //!
 //! Any failure denies the action. An action is evaluated only once, so it is not evaluated again after approval.
 
+use mintmark_access::proposer::Proposer;
+use mintmark_access::site_policy::{PolicyEvent, PolicyQuery};
 use mintmark_proto::mintmark::raft::v1::Actor;
 use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_state::{FORMAT_GUARDS, State};
 
 use super::RequestGuard;
 use super::error::ApiError;
-use crate::site_policy::{PolicyEvent, PolicyQuery};
-use crate::state::{FORMAT_GUARDS, State};
 
 impl RequestGuard {
-    /// Evaluates the policy for an action. The returned actor carries the policy revision and the number of required
+    /// Evaluates the policy for an action. The returned proposer carries the policy revision and the number of required
     /// approvals to the state.
-    ///
-    /// `idempotency_key` is the ID of the approval request that the action may become. It defaults to the call's
-    /// idempotency key.
     ///
     /// # Errors
     /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if evaluation fails.
     pub async fn evaluate_site_policy(
         &self,
-        actor: Actor,
+        mut proposer: Proposer,
         action: &Body,
-        idempotency_key: Option<[u8; 16]>,
-    ) -> Result<Actor, ApiError> {
+    ) -> Result<Proposer, ApiError> {
+        let actor = &proposer.actor;
         let now = self.host.clock.now();
         let asked = self.consensus.read(|state| {
             let policy = state.policy();
             let was_asked = actor.policy_revision == policy.revision;
-            (!was_asked && state.is_subject_to_policy(&actor, action))
-                .then(|| (policy.clone(), state.changes_of(&actor, action)))
+            (!was_asked && state.is_subject_to_policy(actor, action))
+                .then(|| (policy.clone(), state.changes_of(actor, action)))
         });
         let Some((policy, changes)) = asked else {
-            return Ok(actor);
+            return Ok(proposer);
         };
-        let approvals = match self.find_earlier_request(&actor, action, idempotency_key) {
+        let approvals = match self.find_earlier_request(&proposer, action) {
             Some(known) => known.approvals_needed,
             None => {
                 let event = |change| PolicyEvent::new(change, &actor.spiffe_id, now);
                 let events = changes.iter().map(event).collect();
-                self.judge(&actor, policy.text, events).await?
+                self.judge(actor, policy.text, events).await?
             }
         };
-        let actor = Actor {
-            policy_revision: policy.revision,
-            policy_approvals: approvals,
-            ..actor
-        };
-        let can_wait = |state: &State| state.needs_approval(&actor, action);
+        proposer.actor.policy_revision = policy.revision;
+        proposer.actor.policy_approvals = approvals;
+        let can_wait = |state: &State| state.needs_approval(&proposer.actor, action);
         if approvals > 0 && !self.consensus.read(can_wait) {
             // Earlier formats have no requests for access to a secret, and would grant it at once.
             self.check_cluster_format(FORMAT_GUARDS)?;
         }
-        Ok(actor)
+        Ok(proposer)
     }
 
     /// Evaluates an action's events, and returns the number of approvals required.

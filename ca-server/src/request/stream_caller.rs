@@ -5,16 +5,16 @@
 
 use std::sync::Arc;
 
+use mintmark_access::connection::ConnectionIdentity;
+use mintmark_access::{AccessDenied, Action, Permit, ScopedState};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_runtime::grpc::ConnectionInfo;
+use mintmark_state::State;
 use tonic::Request;
 
 use super::RequestGuard;
-use super::caller::ConnectionIdentity;
 use super::error::ApiError;
-use crate::policy::{self, AccessDenied, Action, Permit, ScopedState};
-use crate::state::State;
 
 /// The caller and action of an open stream.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl StreamCaller {
         let before = self.before.take();
         let told = before.filter(|_| self.action == Action::Sync);
         let caller = told.as_ref().unwrap_or(shown).caller(state, now);
-        Ok(policy::decide(&caller, self.action)?)
+        Ok(mintmark_access::decide(&caller, self.action)?)
     }
 }
 

@@ -2,23 +2,24 @@
 //!
 //! Such an SVID is signed by an authority of this trust domain, so the cluster did issue it, and the agent must not
 //! lose its identity because the servers lost the record. The SVID is adopted once an operator has confirmed the
-//! restore; until then, issuance is on hold. `state::unknown_agents` distinguishes lost SVIDs from deliberately removed
-//! ones.
+//! restore; until then, issuance is on hold. `mintmark_state::unknown_agents` distinguishes lost SVIDs from
+//! deliberately removed ones.
 
+use mintmark_access::proposer::Proposer;
+use mintmark_access::{AccessDenied, AgentDenial};
 use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::svid::x509::{Serial, Usage, VerifiedX509Svid};
 use mintmark_identity::validity::SVID_BACKDATE;
-use mintmark_proto::mintmark::raft::v1::{Actor, AdoptAgent, HoldIssuing, Refusal, command};
+use mintmark_proto::mintmark::raft::v1::{AdoptAgent, HoldIssuing, Refusal, command};
 use mintmark_proto::mintmark::state::v1::Authority;
 use mintmark_runtime::grpc::ConnectionInfo;
+use mintmark_state::{FORMAT_EPOCHS, FORMAT_RELEASE_0_3, State, UnknownAgentAction};
 use rustls_pki_types::CertificateDer;
 
 use super::error::ApiError;
 use super::{RequestGuard, caller};
-use crate::policy::{AccessDenied, AgentDenial};
-use crate::state::{FORMAT_EPOCHS, FORMAT_WITHDRAWALS, State, UnknownAgentAction};
 
 /// Maximum number of certificates in an SVID's chain.
 const CHAIN_MAX: usize = 4;
@@ -140,7 +141,7 @@ impl RequestGuard {
     }
 
     async fn adopt(&self, lost: UnrecordedAgentSvid) -> Result<bool, ApiError> {
-        let by_server = Actor::server(self.consensus.node_id());
+        let by_server = Proposer::server(self.consensus.node_id());
         let agent = lost.0.agent_id.clone();
         let body = command::Body::AdoptAgent(lost.0);
         match self.propose(by_server, body, None).await {
@@ -157,9 +158,9 @@ impl RequestGuard {
     }
 
     async fn hold(&self, lost: UnrecordedAgentSvid) -> Result<bool, ApiError> {
-        let by_server = Actor::server(self.consensus.node_id());
+        let by_server = Proposer::server(self.consensus.node_id());
         let (issued_at_ms, not_after_ms) = match self.consensus.read(State::format_version) {
-            ..FORMAT_WITHDRAWALS => (0, 0),
+            ..FORMAT_RELEASE_0_3 => (0, 0),
             _ => (lost.0.issued_at_ms, lost.0.not_after_ms),
         };
         let body = command::Body::HoldIssuing(HoldIssuing {

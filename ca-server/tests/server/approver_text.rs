@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use ca_server::state::testing::{TestCluster, operator_actor};
-use ca_server::state::{describe_action, encode_action};
 use mintmark_proto::descriptors::MINTMARK;
 use mintmark_proto::mintmark::raft::v1::Command;
 use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_state::testing::{TestCluster, operator_actor};
+use mintmark_state::{describe_action, encode_action};
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_types::field_descriptor_proto::{Label, Type};

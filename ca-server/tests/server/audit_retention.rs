@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use ca_server::RunningServer;
 use http::StatusCode;
-use mintmark_consensus::store::erased::{is_erased, stored_hash};
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::audit::v1::{GetLogInfoRequest, TailRequest};
 use mintmark_proto::mintmark::cluster::v1::ChangeSettingsRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_state::erased::{is_erased, stored_hash};
 use mintmark_tlog::Frontier;
 
 use crate::audit_web::{get, log};

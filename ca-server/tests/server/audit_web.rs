@@ -17,7 +17,7 @@ use crate::harness::*;
 
 /// Where the log is.
 pub fn log(server: &RunningServer) -> String {
-    let origin = server.context().consensus.read(|state| {
+    let origin = server.consensus().read(|state| {
         let verifier = state.log_verifier().unwrap();
         verifier.name().to_owned()
     });
@@ -54,8 +54,7 @@ async fn published(server: &RunningServer) -> (Checkpoint, CheckedTiles) {
     assert_eq!(answer.headers()["cache-control"], "public, max-age=1");
     let note = String::from_utf8(answer.into_body().into()).unwrap();
     let verifier = server
-        .context()
-        .consensus
+        .consensus()
         .read(|state| state.log_verifier().cloned());
     let checkpoint = Checkpoint::open(&note, &verifier.unwrap()).unwrap();
     let mut edge = Vec::new();

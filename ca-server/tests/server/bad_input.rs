@@ -434,8 +434,7 @@ async fn a_part_that_fails_ends_the_server_with_its_name() {
     let mut home = Home::new();
     let mut server = home.ready().await;
     server
-        .context()
-        .tasks
+        .serving_tasks()
         .spawn("a part", async { panic!("a defect") });
     let failed = tokio::time::timeout(PATIENCE, server.wait_for_failure()).await;
     let error = failed.unwrap();

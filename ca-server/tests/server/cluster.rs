@@ -8,7 +8,6 @@ use mintmark_proto::mintmark::agent::v1::{IssueX509Request, issue_x509_request, 
 use mintmark_proto::mintmark::cluster::v1::{
     CreateServerTokenRequest, CreateServerTokenResponse, GetStatusRequest, Status,
 };
-
 use tokio_stream::StreamExt as _;
 use tonic_health::pb::health_check_response::ServingStatus;
 
@@ -93,10 +92,7 @@ async fn three_servers_issue_from_one_authority_into_one_log_and_survive_their_l
     let anchor = verify(&first, &agent.issue(&entry.id, &Key::new()).await.unwrap()).await;
     for server in [&second, &third] {
         eventually("the entry is there", || async {
-            server
-                .context()
-                .consensus
-                .read(|state| state.entry_count() == 1)
+            server.consensus().read(|state| state.entry_count() == 1)
         })
         .await;
         let channel = identified(server, &agent.svid).await;

@@ -6,10 +6,10 @@ use ca_server::RunningServer;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::{
-    self, AgentX509svidParams, BanAgentRequest, DeleteAgentRequest, RenewAgentRequest,
+    AgentX509svidParams, BanAgentRequest, DeleteAgentRequest, RenewAgentRequest,
     attest_agent_request,
 };
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{agent, types};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -23,14 +23,14 @@ use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
 use mintmark_proto::mintmark::audit::v1::{Leaf, TailRequest};
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use mintmark_proto::spire::agent::{self, attest_agent_request, attest_agent_response};
+use mintmark_proto::spire::agent::{attest_agent_request, attest_agent_response};
 use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::entry::BatchCreateEntryRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_proto::spire::svid::{BatchNewX509svidRequest, NewX509svidParams};
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{agent, types};
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
@@ -134,7 +134,7 @@ impl Home {
     /// a certificate leaves it a fraction of a second, and the next connection finds it expired.
     pub async fn advance(&self, server: &RunningServer, by: Duration) {
         self.clock.advance(by);
-        let clock = Arc::new(Ahead(Arc::clone(&server.context().host.clock)));
+        let clock = Arc::new(Ahead(Arc::clone(&server.host().clock)));
         eventually("the server's own certificate is fresh", || async {
             let mut client = BundleClient::new(anonymous_at(server, clock.clone()).await);
             client.get_bundle(GetBundleRequest::default()).await.is_ok()
@@ -203,7 +203,7 @@ pub fn trust(bundles: BundleSet) -> BundleTrustPolicy {
 
 /// A channel without an identity; the server is verified.
 pub async fn anonymous(server: &RunningServer) -> Channel {
-    anonymous_at(server, server.context().host.clock.clone()).await
+    anonymous_at(server, server.host().clock.clone()).await
 }
 
 async fn anonymous_at(server: &RunningServer, clock: Arc<dyn Clock>) -> Channel {
@@ -219,7 +219,7 @@ pub fn anonymous_by(server: &RunningServer, bundle: Bundle, clock: Arc<dyn Clock
 /// A channel with an identity.
 pub async fn identified(server: &RunningServer, svid: &Arc<X509Svid>) -> Channel {
     let trust = trust(set(bundle(server).await));
-    let clock = server.context().host.clock.clone();
+    let clock = server.host().clock.clone();
     let tls = mtls_client_config(clock, Arc::new(Arc::clone(svid)), trust).unwrap();
     tcp(server.api_address(), tls)
 }
@@ -428,7 +428,7 @@ pub async fn verify(server: &RunningServer, chain: &[Vec<u8>]) -> VerifiedX509Sv
 }
 
 pub fn now(server: &RunningServer) -> Timestamp {
-    server.context().host.clock.now()
+    server.host().clock.now()
 }
 
 pub async fn leaves(server: &RunningServer) -> Vec<Leaf> {

@@ -248,14 +248,14 @@ async fn issuing_svids_and_changing_other_agents_entries_wakes_no_stream() {
     let server = home.ready().await;
     let (idle, busy) = (Agent::new(&server).await, Agent::new(&server).await);
     // The end of the staleness with which a server starts wakes every stream.
-    let streams = &server.context().push_streams;
+    let streams = server.push_streams();
     eventually("the server is fresh", || async { !streams.was_stale() }).await;
     let mut stream = Stream::open(&idle, None).await.unwrap();
     stream.next().await.unwrap();
     // The hub works in order, so it has no earlier wake-up left once this entry arrives.
     entry(&server, idle.id(), "/first").await;
     stream.next().await.unwrap();
-    let counters = &server.context().metrics.fanout;
+    let counters = &server.metrics().fanout;
     let (wakeups, bytes) = (counters.wakeups.get(), counters.bytes_sent.get());
 
     let theirs = entry(&server, busy.id(), "/theirs").await;
@@ -351,7 +351,7 @@ async fn an_update_may_exceed_the_unsent_bytes_of_a_connection() {
     // The delivered update has released its permit by the time that the next one arrives.
     entry(&server, agent.id(), "/next").await;
     stream.next().await.unwrap();
-    let updates = server.context().push_streams.large_updates();
+    let updates = server.push_streams().large_updates();
     let _held = [(); 2].map(|()| updates.admit(agent.id(), 2_000).unwrap());
     let shed = match Stream::open(&agent, None).await {
         Ok(mut stream) => stream.next().await.unwrap_err(),
@@ -390,9 +390,9 @@ async fn an_agents_machine_is_known_while_it_is_connected_and_its_acknowledgemen
     assert_eq!(sight.host, "web-1", "at once");
     stream.acknowledge(&begin).await;
     let sequence = begin.bundles[0].sequence;
-    let (services, id) = (server.context().clone(), agent.id().clone());
+    let (consensus, id) = (server.consensus(), agent.id().clone());
     eventually("the acknowledgement is in the state", || async {
-        services.consensus.read(|state| {
+        consensus.read(|state| {
             let node = state.agent_record(&id).unwrap();
             node.acknowledged_bundle_sequence == sequence
                 && node.streams

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use ca_server::RunningServer;
-use ca_server::state::State;
 use mintmark_proto::mintmark::agent::v1 as agent;
 use mintmark_proto::mintmark::cluster::v1::control_replacement_request::Order;
 use mintmark_proto::mintmark::cluster::v1::replacement::Phase;
@@ -12,6 +11,7 @@ use mintmark_proto::mintmark::cluster::v1::{
     ReplaceAuthoritiesResponse, Replacement,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
+use mintmark_state::State;
 use tonic::{Code, Status};
 
 use crate::harness::*;
@@ -51,14 +51,13 @@ async fn in_phase(server: &RunningServer, phase: Phase) {
 
 fn state_of(server: &RunningServer, id: &str) -> AuthorityState {
     let state = |state: &State| state.authority(id).unwrap().state();
-    server.context().consensus.read(state)
+    server.consensus().read(state)
 }
 
 /// Says what an agent serves, on a stream of its own that ends at once.
 async fn says(server: &RunningServer, of: &Agent, holds_nothing_tainted: bool) {
     let (position, bundle_sequence) = server
-        .context()
-        .consensus
+        .consensus()
         .read(|state| (state.position(), state.bundle_sequence()));
     let said = agent::agent_message::Acknowledge {
         position: Some(agent::Position {
@@ -85,7 +84,7 @@ async fn a_key_is_revoked_only_when_agents_have_replaced_what_it_signed() {
     let mut home = Home::new();
     let server = home.ready().await;
     let active = |state: &State| state.active_authority(X509).unwrap().id.clone();
-    let first = server.context().consensus.read(active);
+    let first = server.consensus().read(active);
     let agent = Agent::new(&server).await;
 
     let started = replace(&server, &[X509]).await.unwrap();
@@ -102,12 +101,12 @@ async fn a_key_is_revoked_only_when_agents_have_replaced_what_it_signed() {
     in_phase(&server, Phase::Taint).await;
     eventually("the old one is tainted", || async {
         let tainted = |state: &State| state.authority(&first).unwrap().tainted;
-        server.context().consensus.read(tainted)
+        server.consensus().read(tainted)
     })
     .await;
 
     home.advance(&server, Duration::from_secs(30)).await;
-    server.context().rotation.run_now();
+    server.rotation().run_now();
     // The agent serves the bundle, and still holds an SVID of the old one.
     says(&server, &agent, false).await;
     let part = progress(&server).await.parts.remove(0);

@@ -11,6 +11,7 @@ use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_runtime::grpc::{ChannelOptions, DialTarget, create_channel};
 use rcgen::KeyPair;
+use sha2::{Digest as _, Sha256};
 use tonic::Code;
 
 use crate::harness::*;
@@ -19,8 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn authorities(server: &RunningServer, kind: AuthorityKind) -> Vec<Authority> {
     server
-        .context()
-        .consensus
+        .consensus()
         .read(|state| state.authorities(kind).cloned().collect())
 }
 
@@ -101,10 +101,7 @@ async fn authorities_follow_each_other_and_wait_for_an_agent_that_has_not_acknow
 
 /// Says over the push stream that the agent serves the bundle of now.
 async fn acknowledge(server: &RunningServer, agent: &Agent) {
-    let sequence = server
-        .context()
-        .consensus
-        .read(|state| state.bundle_sequence());
+    let sequence = server.consensus().read(|state| state.bundle_sequence());
     let body = |body| wire::AgentMessage { body: Some(body) };
     let begin = wire::agent_message::Begin {
         resume_from: None,
@@ -128,7 +125,7 @@ async fn acknowledge(server: &RunningServer, agent: &Agent) {
         .into_inner();
     while let Ok(Some(_)) = stream.message().await {}
     eventually("the acknowledgement is recorded", || async {
-        server.context().consensus.read(|state| {
+        server.consensus().read(|state| {
             state
                 .agent_record(agent.id())
                 .unwrap()
@@ -155,7 +152,7 @@ async fn an_agent_that_never_acknowledges_holds_a_rotation_up_until_the_deadline
     let agent = Agent::new(&server).await;
     // Later than one quarter, before one sixth: it may turn only if everybody agrees.
     home.advance(&server, HOUR).await;
-    server.context().rotation.run_now();
+    server.rotation().run_now();
     let entry = entry(&server, agent.id(), "/db").await;
     agent.issue(&entry.id, &Key::new()).await.unwrap();
     assert_eq!(active(&server, kind), first);
@@ -213,7 +210,8 @@ async fn after_every_authority_has_expired_the_servers_start_anew_and_agents_com
     let (mut client, exporter) = resuming(&server).await;
     let next = Key::new();
     let request = |key: &SigningKey, nonce: &[u8], exporter: [u8; 32]| {
-        let message = ca_server::api::resume::resume_proof_message(&exporter, nonce, &next.csr);
+        let csr_hash = Sha256::digest(&next.csr);
+        let message = [b"mintmark-resume-v1\0", &exporter[..], nonce, &csr_hash[..]].concat();
         wire::ResumeRequest {
             agent_id: agent_id.clone(),
             csr: next.csr.clone(),
@@ -273,7 +271,7 @@ async fn resuming(server: &RunningServer) -> (PushClient, impl Fn() -> [u8; 32] 
         })),
         ..ChannelOptions::default()
     };
-    let clock = server.context().host.clock.clone();
+    let clock = server.host().clock.clone();
     let tls = mintmark_identity::tls::unverified_client::unverified_client_config(clock).unwrap();
     let tls = std::sync::Arc::new(tls);
     let address = server.api_address().parse().unwrap();
@@ -281,7 +279,7 @@ async fn resuming(server: &RunningServer) -> (PushClient, impl Fn() -> [u8; 32] 
         address,
         tls: Some(std::sync::Arc::new(move || tls.clone())),
     };
-    let network = server.context().host.network.clone();
+    let network = server.host().network.clone();
     let client = PushClient::new(create_channel(network, target, options));
     (client, move || {
         exported.lock().unwrap().expect("a TLS session")
@@ -335,7 +333,7 @@ async fn turning_hybrid_on_replaces_the_authority() {
     eventually(
         "whoever knows only this authority reaches the server",
         || async {
-            let clock = server.context().host.clock.clone();
+            let clock = server.host().clock.clone();
             let mut client = BundleClient::new(anonymous_by(&server, known.clone(), clock));
             client.get_bundle(GetBundleRequest::default()).await.is_ok()
         },

@@ -74,9 +74,10 @@ async fn servers_that_nobody_invited_cost_one_leaf() {
     let server = home.ready().await;
     let before = leaves(&server).await.len();
     let mut client = ClusterClient::new(anonymous(&server).await);
-    // Any will do, as long as it is one.
-    let vault = server.context().keyring.vault();
-    let vault_key = vault.public_key().as_bytes().to_vec();
+    // Any valid key will do.
+    let vault_key = server
+        .consensus()
+        .read(|state| state.servers().next().unwrap().vault_public_key.clone());
     for number in 0..ATTEMPTS {
         let request = JoinRequest {
             token: format!("invented-{number}"),
@@ -129,7 +130,7 @@ async fn a_token_that_still_opens_something_is_in_no_command() {
     let web = entry(&server, &parent, "/web").await;
     assert!(!format!("{web:?}").contains(&of_agent), "{web:?}");
 
-    server.context().consensus.create_snapshot().await;
+    server.consensus().create_snapshot().await;
     stop(server).await;
     for token in [&of_server, &of_agent] {
         assert!(

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use ca_server::RunningServer;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -11,8 +12,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_reflection::pb::{v1, v1alpha};
-
-use ca_server::RunningServer;
 
 use crate::harness::*;
 

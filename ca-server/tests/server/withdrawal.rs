@@ -1,8 +1,8 @@
 //! An operator withdraws an authority: it is tainted, replaced, and revoked.
 
 use ca_server::RunningServer;
-use ca_server::api::IDEMPOTENCY_HEADER;
 use mintmark_identity::svid::x509::verify::{Usage, verify_x509_svid};
+use mintmark_proto::header::IDEMPOTENCY_HEADER;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{
     PrepareAuthorityRequest, RevokeAuthorityRequest, TaintAuthorityRequest,
@@ -41,8 +41,7 @@ fn says(refused: Result<Authority, Status>, grpc: Code, code: &str) {
 
 fn active(server: &RunningServer, kind: AuthorityKind) -> Option<String> {
     server
-        .context()
-        .consensus
+        .consensus()
         .read(|state| state.active_authority(kind).map(|one| one.id.clone()))
 }
 
@@ -173,7 +172,7 @@ async fn one_that_is_only_on_its_way_is_given_up_when_it_is_tainted() {
     let tainted = taint_by(admin(&server), &next).await.unwrap();
     assert!(tainted.state() != AuthorityState::Active, "{tainted:?}");
     eventually("it is given up", || async {
-        server.context().consensus.read(|state| {
+        server.consensus().read(|state| {
             let next = state.authority(&next);
             next.is_some_and(|next| next.state() == AuthorityState::Retired)
         })
@@ -212,12 +211,12 @@ async fn nobody_but_the_private_socket_withdraws_and_only_what_there_is() {
         says(taint_by(admin(&server), id).await, grpc, code);
         says(revoke_by(admin(&server), id).await, grpc, code);
     }
-    let stands = |state: &ca_server::state::State| {
+    let stands = |state: &mintmark_state::State| {
         let first = state.authority(&first).unwrap();
         (first.state(), first.tainted)
     };
     assert_eq!(
-        server.context().consensus.read(stands),
+        server.consensus().read(stands),
         (AuthorityState::Active, false)
     );
     stop(server).await;

@@ -17,7 +17,7 @@ use tonic::Code;
 use super::filter::parse_expires_before;
 use super::token::TOKEN_TTL_DEFAULT;
 use super::*;
-use crate::api::fixture::{START_TIME, TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{START_TIME, TestServer, anonymous_request, local_request};
 
 fn wire_id(path: &str) -> types::Spiffeid {
     types::Spiffeid {
@@ -61,7 +61,7 @@ async fn three_agents() -> AgentService {
     let request = wire::BanAgentRequest {
         id: Some(wire_id("/spire/agent/join_token/c")),
     };
-    let service = AgentService::from(&fixture.context);
+    let service = fixture.services.agent.clone();
     service.ban_agent(local_request(request)).await.unwrap();
     service
 }
@@ -206,7 +206,7 @@ async fn an_evicted_agent_is_gone_and_a_banned_one_is_shown_without_a_serial() {
 
 #[tokio::test(start_paused = true)]
 async fn a_token_is_known_to_who_asked_for_it_and_to_nobody_else() {
-    let service = AgentService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.agent.clone();
     let request = wire::CreateJoinTokenRequest {
         agent_id: Some(wire_id("/node-1")),
         ..wire::CreateJoinTokenRequest::default()

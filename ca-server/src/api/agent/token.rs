@@ -10,11 +10,10 @@ use mintmark_identity::entropy::{Entropy, draw_token};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::state::v1::JoinToken;
-use mintmark_proto::spire::agent as wire;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{agent as wire, types};
+use mintmark_state::PENDING_AGENT_PREFIX;
 
 use crate::request::error::ApiError;
-use crate::state::PENDING_AGENT_PREFIX;
 
 /// Default TTL of a token, the same as in SPIRE.
 pub(super) const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);

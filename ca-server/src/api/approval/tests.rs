@@ -12,14 +12,16 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use mintmark_audit::detection::job::DetectionJob;
-use mintmark_audit::detection::rule::parse_rules;
-use mintmark_identity::approval::{ActionStatement, sign_approval};
+use mintmark_audit::detection::DetectionJob;
+use mintmark_events::detection::rule::parse_rules;
+use mintmark_governance::approval::{ActionStatement, sign_approval};
+use mintmark_governance::id_token::nonce_for_key;
+use mintmark_governance::testing::SoftwareAuthenticator;
+use mintmark_governance::webauthn::{ApprovalPageOrigin, registration_challenge};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::nonce_for_key;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
-use mintmark_identity::testing::SoftwareAuthenticator;
-use mintmark_identity::webauthn::{ApprovalPageOrigin, registration_challenge};
+use mintmark_pages::approval_router;
+use mintmark_proto::header::{IDEMPOTENCY_HEADER, REASON_HEADER};
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::cluster::v1::{
@@ -40,21 +42,19 @@ use mintmark_runtime::http::ConnectionInfo;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
+use mintmark_state::FORMAT_NEWEST;
+use mintmark_state::testing::{grant, put_grant};
 use rcgen::{CertificateParams, KeyPair, SanType};
 use serde_json::json;
 use tonic::Code;
+use tonic::metadata::MetadataValue;
 use tower::ServiceExt as _;
 use wire::approvals_server::Approvals as _;
 
 use super::*;
 use crate::api::cluster::ClusterService;
-use crate::api::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
-use crate::api::local_authority::LocalAuthorityService;
-use crate::api::sign_in::SignInService;
-use crate::api::svid::SvidService;
-use crate::approval_page::approval_router;
-use crate::state::FORMAT_NEWEST;
-use crate::state::testing::{grant, put_grant};
+use crate::app::approval_gate::GuardedApprovals;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
 
 const PROVIDER: &str = "127.0.0.1:9000";
 
@@ -86,8 +86,8 @@ impl Place {
         server.apply(enable).await;
         let guests = grant(1, &["oidc:group:guests"], Role::Auditor, "/");
         server.apply(put_grant(guests)).await;
-        let provider = FakeIdentityProvider::start(&server.context.host, PROVIDER).await;
-        let consensus = &server.context.consensus;
+        let provider = FakeIdentityProvider::start(&server.host, PROVIDER).await;
+        let consensus = &server.consensus;
         let mut settings = consensus.read(|state| state.settings().cloned()).unwrap();
         settings.provider = Some(Provider {
             issuer: provider.issuer.clone(),
@@ -101,8 +101,8 @@ impl Place {
         };
         server.apply(command::Body::ChangeSettings(change)).await;
         let place = Self {
-            approvals: ApprovalService::from(&server.context),
-            cluster: ClusterService::from(&server.context),
+            approvals: server.services.approvals.clone(),
+            cluster: server.services.cluster.clone(),
             server,
             provider,
         };
@@ -119,7 +119,7 @@ impl Place {
     }
 
     async fn sign_in(&self, name: &str, group: &str) -> Person {
-        let service = SignInService::from(&self.server.context);
+        let service = self.server.services.sign_in.clone();
         let nonce = service.get_nonce(anonymous_request(GetNonceRequest {}));
         let nonce = nonce.await.unwrap().into_inner().nonce;
         let pair = KeyPair::generate().unwrap();
@@ -171,7 +171,7 @@ impl Place {
 
     /// Somebody approves with this authenticator from now on.
     async fn add_authenticator(&self, key: &SoftwareAuthenticator, person: &Person) {
-        let sign_in = SignInService::from(&self.server.context);
+        let sign_in = self.server.services.sign_in.clone();
         let whoami = sign_in.who_am_i(request_with_chain(WhoAmIRequest {}, &person.chain));
         let operator = whoami.await.unwrap().into_inner().caller;
         let owned = key.sign(&registration_challenge(&operator));
@@ -194,7 +194,7 @@ impl Place {
 
     fn authority(&self) -> String {
         let active = |state: &State| state.active_authority(AuthorityKind::X509).cloned();
-        self.server.context.consensus.read(active).unwrap().id
+        self.server.consensus.read(active).unwrap().id
     }
 }
 
@@ -206,14 +206,13 @@ fn needed(status: &Status) -> String {
     id[..32].to_owned()
 }
 
-/// What a repeated call says.
-fn repeated(id: &str) -> ApprovalHeaders {
-    let mut key = [0; 16];
-    hex::decode_to_slice(id, &mut key).unwrap();
-    ApprovalHeaders {
-        idempotency_key: Some(key),
-        ..ApprovalHeaders::default()
+/// Marks a request as the repetition of the call that opened the approval request `id`, if there is one.
+fn repeating<T>(id: Option<&str>, mut request: Request<T>) -> Request<T> {
+    if let Some(id) = id {
+        let metadata = request.metadata_mut();
+        metadata.insert(IDEMPOTENCY_HEADER, id.parse().unwrap());
     }
+    request
 }
 
 #[tokio::test(start_paused = true)]
@@ -225,27 +224,45 @@ async fn two_people_taint_an_authority_from_afar() {
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
     let authority_id = place.authority();
-    let call = || {
+    let call = |id: Option<&str>| {
         let authority_id = authority_id.clone();
         let asked = TaintAuthorityRequest { authority_id };
         place
             .cluster
-            .taint_authority(request_with_chain(asked, &grace.chain))
+            .taint_authority(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&call().await.unwrap_err());
+    let id = needed(&call(None).await.unwrap_err());
     let own = place.approve(&id, &grace).await.unwrap_err();
     assert!(own.message().contains("you asked for this"), "{own}");
-    assert_eq!(needed(&repeated(&id).scope(call()).await.unwrap_err()), id);
+    assert_eq!(needed(&call(Some(&id)).await.unwrap_err()), id);
     let done = place.approve(&id, &ada).await.unwrap();
     assert_eq!(done.state(), RequestState::Done);
-    let answer = repeated(&id).scope(call()).await.unwrap().into_inner();
+    let answer = call(Some(&id)).await.unwrap().into_inner();
     assert!(answer.authority.unwrap().tainted);
     // A key that was used for one action gives no answer for another.
     let asked = RevokeAuthorityRequest { authority_id };
-    let other = place
-        .cluster
-        .revoke_authority(request_with_chain(asked, &grace.chain));
-    assert!(repeated(&id).scope(other).await.is_err());
+    let other = place.cluster.revoke_authority(repeating(
+        Some(&id),
+        request_with_chain(asked, &grace.chain),
+    ));
+    assert!(other.await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_gets_the_reason_and_the_key_of_its_call() {
+    let place = Place::new().await;
+    let grace = place.sign_in("grace", "ops").await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let key = "5a".repeat(16);
+    let call = request_with_chain(CreateServerTokenRequest::default(), &grace.chain);
+    let mut call = repeating(Some(&key), call);
+    let reason = MetadataValue::from_bytes(b"OPS-7");
+    call.metadata_mut().insert_bin(REASON_HEADER, reason);
+    let pending = place.cluster.create_server_token(call).await.unwrap_err();
+    assert_eq!(needed(&pending), key);
+    let id = RequestId::from_bytes([0x5a; 16]);
+    let stored = |state: &State| state.action_request(&id).unwrap().reason.clone();
+    assert_eq!(place.server.consensus.read(stored), "OPS-7");
 }
 
 #[tokio::test(start_paused = true)]
@@ -256,15 +273,17 @@ async fn the_calls_of_spire_wait_for_the_other_person_too() {
         place.sign_in("ada", "ops").await,
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let service = LocalAuthorityService::from(&place.server.context);
+    let service = place.server.services.local_authority.clone();
     let old = place.authority();
-    let prepare = || {
+    let prepare = |id: Option<&str>| {
         let asked = spire::PrepareX509AuthorityRequest {};
-        Box::pin(service.prepare_x509_authority(request_with_chain(asked, &grace.chain)))
+        Box::pin(
+            service.prepare_x509_authority(repeating(id, request_with_chain(asked, &grace.chain))),
+        )
     };
-    let id = needed(&prepare().await.unwrap_err());
+    let id = needed(&prepare(None).await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    let prepared = repeated(&id).scope(prepare()).await.unwrap().into_inner();
+    let prepared = prepare(Some(&id)).await.unwrap().into_inner();
     let authority_id = prepared.prepared_authority.unwrap().authority_id;
 
     let activate = spire::ActivateX509AuthorityRequest { authority_id };
@@ -274,14 +293,14 @@ async fn the_calls_of_spire_wait_for_the_other_person_too() {
     let activated = service.activate_x509_authority(local_request(activate));
     activated.await.unwrap();
 
-    let taint = || {
+    let taint = |id: Option<&str>| {
         let authority_id = old.clone();
         let asked = spire::TaintX509AuthorityRequest { authority_id };
-        service.taint_x509_authority(request_with_chain(asked, &grace.chain))
+        service.taint_x509_authority(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&taint().await.unwrap_err());
+    let id = needed(&taint(None).await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    repeated(&id).scope(taint()).await.unwrap();
+    taint(Some(&id)).await.unwrap();
     // Their SVIDs are the old authority's.
     let (grace, ada) = (
         place.sign_in("grace", "ops").await,
@@ -305,36 +324,36 @@ async fn what_takes_a_servers_secrets_is_given_once() {
         place.sign_in("ada", "ops").await,
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let token = || {
+    let token = |id: Option<&str>| {
         let asked = CreateServerTokenRequest {
             ttl_seconds: 600,
             non_voter: false,
         };
         place
             .cluster
-            .create_server_token(request_with_chain(asked, &grace.chain))
+            .create_server_token(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&token().await.unwrap_err());
+    let id = needed(&token(None).await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    let made = repeated(&id).scope(token()).await.unwrap().into_inner();
+    let made = token(Some(&id)).await.unwrap().into_inner();
     assert!(!made.token.is_empty());
-    assert!(repeated(&id).scope(token()).await.is_err());
+    assert!(token(Some(&id)).await.is_err());
 
     let pair = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     let web = "spiffe://example.org/acme/web".try_into().unwrap();
     params.subject_alt_names = vec![SanType::URI(web)];
     let csr = params.serialize_request(&pair).unwrap().der().to_vec();
-    let service = SvidService::from(&place.server.context);
-    let mint = || {
+    let service = place.server.services.svid.clone();
+    let mint = |id: Option<&str>| {
         let (csr, ttl) = (csr.clone(), 600);
         let asked = MintX509svidRequest { csr, ttl };
-        Box::pin(service.mint_x509svid(request_with_chain(asked, &grace.chain)))
+        Box::pin(service.mint_x509svid(repeating(id, request_with_chain(asked, &grace.chain))))
     };
-    let id = needed(&mint().await.unwrap_err());
+    let id = needed(&mint(None).await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    assert!(repeated(&id).scope(mint()).await.is_ok());
-    assert!(repeated(&id).scope(mint()).await.is_err());
+    assert!(mint(Some(&id)).await.is_ok());
+    assert!(mint(Some(&id)).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,14 +365,17 @@ async fn no_token_is_handed_out_after_its_approver_lost_the_role_in_any_format()
         let grace = place.sign_in("grace", "ops").await;
         let ada = place.sign_in("ada", "sec").await;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let token = || {
-            let asked = request_with_chain(CreateServerTokenRequest::default(), &grace.chain);
+        let token = |id: Option<&str>| {
+            let asked = repeating(
+                id,
+                request_with_chain(CreateServerTokenRequest::default(), &grace.chain),
+            );
             place.cluster.create_server_token(asked)
         };
-        let id = needed(&token().await.unwrap_err());
+        let id = needed(&token(None).await.unwrap_err());
         place.approve(&id, &ada).await.unwrap();
         place.server.apply(role(Role::Auditor)).await;
-        let ended = repeated(&id).scope(token()).await.unwrap_err();
+        let ended = token(Some(&id)).await.unwrap_err();
         assert!(ended.message().starts_with("MM-1372"), "{format}: {ended}");
     }
 }
@@ -368,7 +390,7 @@ async fn a_requester_with_a_scope_does_not_get_the_diff() {
     let wish = wire::ElevateRequest {
         role: Role::Auditor.into(),
         scope: "/".to_owned(),
-        until_ms: place.server.context.host.clock.now().unix_millis() + 3_600_000,
+        until_ms: place.server.host.clock.now().unix_millis() + 3_600_000,
         reason: String::new(),
     };
     let opened = place
@@ -395,23 +417,23 @@ async fn others_see_their_own_requests_only() {
     let grace = place.sign_in("grace", "ops").await;
     let guest = place.sign_in("bob", "guests").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let settings = || {
+    let settings = |id: Option<&str>| {
         let asked = ChangeSettingsRequest {
             jwt_issuer: Some("https://example.org".to_owned()),
             ..ChangeSettingsRequest::default()
         };
         place
             .cluster
-            .change_settings(request_with_chain(asked, &grace.chain))
+            .change_settings(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&settings().await.unwrap_err());
+    let id = needed(&settings(None).await.unwrap_err());
     // An auditor sees everything and approves nothing.
     let refused = place.approve(&id, &guest).await.unwrap_err();
     assert!(refused.message().starts_with("MM-1340"), "{refused}");
     let wish = wire::ElevateRequest {
         role: Role::Security.into(),
         scope: "/".to_owned(),
-        until_ms: place.server.context.host.clock.now().unix_millis() + 3_600_000,
+        until_ms: place.server.host.clock.now().unix_millis() + 3_600_000,
         reason: "OPS-512".to_owned(),
     };
     let wish = place
@@ -437,7 +459,7 @@ async fn others_see_their_own_requests_only() {
         .deny(request_with_chain(asked, &guest.chain));
     let denied = denied.await.unwrap().into_inner().request.unwrap();
     assert_eq!(denied.state(), RequestState::Denied);
-    let ended = repeated(&id).scope(settings()).await.unwrap_err();
+    let ended = settings(Some(&id)).await.unwrap_err();
     assert!(ended.message().starts_with("MM-1372"), "{ended}");
 }
 
@@ -447,24 +469,24 @@ async fn the_id_of_an_old_request_does_not_skip_the_policy() {
     let grace = place.sign_in("grace", "ops").await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     // Whatever the policy is asked about is refused, because a test server cannot evaluate it.
-    let guard = &place.server.context.guard;
-    let call = request_with_chain((), &grace.chain);
-    let (_, permit) = guard.authorize(&call, Action::Elevate).await.unwrap();
-    let give = async |role: Role| {
+    let guard = &place.server.guard;
+    let give = async |role: Role, id: Option<&str>| {
+        let call = repeating(id, request_with_chain((), &grace.chain));
+        let (_, permit) = guard.authorize(&call, Action::Elevate).await.unwrap();
         let body = put_grant(grant(5, &["oidc:group:new"], role, "/"));
-        let proposed = Box::pin(guard.propose(permit.actor().clone(), body, None)).await;
+        let proposed = Box::pin(guard.propose(permit.proposer(), body, None)).await;
         Status::from(proposed.map(drop).unwrap_err())
     };
     let was_judged = |status: &Status| status.message().starts_with("MM-1375");
-    let id = needed(&give(Role::Auditor).await);
+    let id = needed(&give(Role::Auditor, None).await);
     let text = "package mintmark".to_owned();
     let change = command::Body::ChangePolicy(ChangePolicy { text });
     place.server.apply(change).await;
 
     // The same action gets the answer of its request, which the new policy has ended.
-    let same = repeated(&id).scope(give(Role::Auditor)).await;
+    let same = give(Role::Auditor, Some(&id)).await;
     assert!(same.message().starts_with("MM-1372"), "{same}");
-    let other = repeated(&id).scope(give(Role::Admin)).await;
+    let other = give(Role::Admin, Some(&id)).await;
     assert!(was_judged(&other), "{other}");
 
     let service = &place.approvals;
@@ -474,15 +496,15 @@ async fn the_id_of_an_old_request_does_not_skip_the_policy() {
         until_ms: guard.host.clock.now().unix_millis() + 3_600_000,
         reason: "OPS-512".to_owned(),
     };
-    let wish = service.elevate(request_with_chain(wish, &grace.chain));
-    let refused = repeated(&id).scope(wish).await.unwrap_err();
+    let wish = service.elevate(repeating(Some(&id), request_with_chain(wish, &grace.chain)));
+    let refused = wish.await.unwrap_err();
     assert!(was_judged(&refused), "{refused}");
 
     // With approvals off, no request stands in for the action.
     let off = local_request(wire::ChangeRuleRequest::default());
     place.approvals.change_rule(off).await.unwrap();
     for role in [Role::Auditor, Role::Admin] {
-        let refused = repeated(&id).scope(give(role)).await;
+        let refused = give(role, Some(&id)).await;
         assert!(was_judged(&refused), "{refused}");
     }
 }
@@ -500,11 +522,14 @@ async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
         .cluster
         .create_server_token(request_with_chain(asked, &grace.chain));
     let id = needed(&token.await.unwrap_err());
-    let service = LocalAuthorityService::from(&place.server.context);
+    let service = place.server.services.local_authority.clone();
     let authority_id = place.authority();
     let asked = spire::TaintX509AuthorityRequest { authority_id };
-    let taint = service.taint_x509_authority(request_with_chain(asked, &grace.chain));
-    let refused = repeated(&id).scope(taint).await.unwrap_err();
+    let taint = service.taint_x509_authority(repeating(
+        Some(&id),
+        request_with_chain(asked, &grace.chain),
+    ));
+    let refused = taint.await.unwrap_err();
     assert!(refused.message().contains("is not an old one"), "{refused}");
 }
 
@@ -516,19 +541,19 @@ async fn an_approval_for_a_non_voter_does_not_admit_a_voter() {
         place.sign_in("ada", "ops").await,
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let token = |non_voter| {
+    let token = |non_voter, id: Option<&str>| {
         let asked = CreateServerTokenRequest {
             ttl_seconds: 600,
             non_voter,
         };
         place
             .cluster
-            .create_server_token(request_with_chain(asked, &grace.chain))
+            .create_server_token(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&token(true).await.unwrap_err());
+    let id = needed(&token(true, None).await.unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    assert!(repeated(&id).scope(token(false)).await.is_err());
-    let made = repeated(&id).scope(token(true)).await.unwrap();
+    assert!(token(false, Some(&id)).await.is_err());
+    let made = token(true, Some(&id)).await.unwrap();
     assert!(made.into_inner().non_voter);
 }
 
@@ -557,7 +582,7 @@ async fn two_people_remove_a_server_from_afar() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let stays = || {
         let stays = |state: &State| state.server(2).is_some_and(|server| !server.leaving);
-        place.server.context.consensus.read(stays)
+        place.server.consensus.read(stays)
     };
     let asked = RemoveServerRequest {
         node_id: 2,
@@ -582,17 +607,17 @@ async fn an_approved_backup_is_given_once() {
         place.sign_in("ada", "ops").await,
     );
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let backup = || {
+    let backup = |id: Option<&str>| {
         let recipients = vec![RECIPIENT.to_owned()];
         let asked = CreateBackupRequest { recipients };
         place
             .cluster
-            .create_backup(request_with_chain(asked, &grace.chain))
+            .create_backup(repeating(id, request_with_chain(asked, &grace.chain)))
     };
-    let id = needed(&backup().await.map(drop).unwrap_err());
+    let id = needed(&backup(None).await.map(drop).unwrap_err());
     place.approve(&id, &ada).await.unwrap();
-    repeated(&id).scope(backup()).await.map(drop).unwrap();
-    assert!(repeated(&id).scope(backup()).await.is_err());
+    backup(Some(&id)).await.map(drop).unwrap();
+    assert!(backup(Some(&id)).await.is_err());
 }
 
 const WITHHOLDING_RULE: &str = "\
@@ -621,14 +646,14 @@ async fn a_finding_keeps_its_operator_out_and_nobody_else() {
     let asked = place.cluster.create_server_token(token(&grace)).await;
     let id = needed(&asked.unwrap_err());
 
-    let context = &place.server.context;
+    let context = &place.server;
     let job = DetectionJob {
         consensus: context.consensus.clone(),
         leaves: Arc::clone(&context.audit.reader().leaves),
         rules: parse_rules("a.yaml", WITHHOLDING_RULE.as_bytes()).unwrap(),
         metrics: context.metrics.detection.clone(),
     };
-    let stop = context.tasks.cancellation_token().child_token();
+    let stop = context.serving.cancellation_token().child_token();
     let schedule = PeriodicSchedule::new(Duration::from_secs(1), LoopWaker::new(), stop.clone());
     let tasks = Tasks::new();
     tasks.spawn("detection", job.run(schedule));
@@ -692,7 +717,7 @@ async fn a_page_without_a_session_takes_the_approval_of_an_authenticator() {
         .taint_authority(request_with_chain(asked, &grace.chain));
     let id = needed(&tainted.await.unwrap_err());
     let refused = place.approve(&id, &ada).await.unwrap_err();
-    let code = crate::code::AUTHENTICATOR_NEEDED.to_string();
+    let code = mintmark_proto::code::AUTHENTICATOR_NEEDED.to_string();
     assert!(refused.message().starts_with(&code), "{refused}");
 
     let stranger = anonymous_request(());
@@ -705,7 +730,11 @@ async fn a_page_without_a_session_takes_the_approval_of_an_authenticator() {
             .extension(connection.clone())
             .body(Body::from(body))
             .unwrap();
-        let router = approval_router(place.server.context.clone());
+        let gate = GuardedApprovals {
+            guard: place.server.guard.clone(),
+            rotation: place.server.signer.rotation.clone(),
+        };
+        let router = approval_router(place.server.consensus.clone(), gate);
         let answer = router.oneshot(request).await.unwrap();
         let status = answer.status().as_u16();
         let text = to_bytes(answer.into_body(), 1 << 20).await.unwrap();
@@ -714,7 +743,7 @@ async fn a_page_without_a_session_takes_the_approval_of_an_authenticator() {
     let (status, shown) = ask("GET", String::new()).await;
     assert_eq!(status, 200, "{shown}");
     assert!(shown.contains("taint authority"), "{shown}");
-    let action = place.server.context.consensus.read(|state| {
+    let action = place.server.consensus.read(|state| {
         let request = state.action_request(&id.parse().unwrap()).unwrap();
         state.action_sha256(request)
     });

@@ -10,21 +10,16 @@ use mintmark_attestation::conformance::AnsweringNode;
 use mintmark_proto::mintmark::raft::v1::{BanAgent, CreateEntries, TaintAuthority};
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
 use mintmark_proto::spire::agent::agent_server::Agent as _;
-use mintmark_proto::spire::entry as entry_wire;
 use mintmark_proto::spire::entry::entry_server::Entry as _;
-use mintmark_proto::spire::svid as svid_wire;
 use mintmark_proto::spire::svid::svid_server::Svid as _;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{entry as entry_wire, svid as svid_wire, types};
 use mintmark_runtime::grpc::ConnectionInfo;
 use rcgen::{CertificateParams, KeyPair};
 use rustls_pki_types::CertificateDer;
 use tonic::{Code, Request, Status};
 
 use super::*;
-use crate::api::entry::EntryService;
-use crate::api::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
-use crate::api::svid::SvidService;
-use crate::server_context::ServerContext;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
 
 mod exchange;
 mod overload;
@@ -38,9 +33,12 @@ fn csr(key: &KeyPair) -> Vec<u8> {
         .to_vec()
 }
 
-async fn token(context: &ServerContext) -> String {
+async fn token(context: &TestServer) -> String {
     let request = local_request(wire::CreateJoinTokenRequest::default());
-    AgentService::from(context)
+    context
+        .services
+        .agent
+        .clone()
         .create_join_token(request)
         .await
         .unwrap()
@@ -50,11 +48,11 @@ async fn token(context: &ServerContext) -> String {
 
 /// Attests with a token; the chain of the agent's SVID.
 async fn attest_with(
-    context: &ServerContext,
+    context: &TestServer,
     token: &str,
     key: &KeyPair,
 ) -> Result<Vec<Vec<u8>>, ApiError> {
-    let service = AgentService::from(context);
+    let service = context.services.agent.clone();
     let permitted = service
         .guard
         .authorize(&anonymous_request(()), Action::AttestAgent);
@@ -94,7 +92,7 @@ async fn register(server: &TestServer, name: &str, parent: &str) {
 #[tokio::test(start_paused = true)]
 async fn of_two_agents_with_one_token_exactly_one_wins() {
     let fixture = TestServer::issuing(false).await;
-    let parts = &fixture.context;
+    let parts = &fixture;
     let token = token(parts).await;
     let (one, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let outcomes = tokio::join!(
@@ -120,8 +118,8 @@ async fn of_two_agents_with_one_token_exactly_one_wins() {
 
 /// An agent with one entry of its own, `web`, beside one of somebody else, `foreign`.
 async fn agent_with_an_entry(server: &TestServer, key: &KeyPair) -> (String, Vec<Vec<u8>>) {
-    let token = token(&server.context).await;
-    let chain = attest_with(&server.context, &token, key).await.unwrap();
+    let token = token(server).await;
+    let chain = attest_with(server, &token, key).await.unwrap();
     let agent = format!("spiffe://example.org/spire/agent/join_token/{token}");
     register(server, "web", &agent).await;
     register(server, "foreign", "spiffe://example.org/elsewhere").await;
@@ -130,7 +128,7 @@ async fn agent_with_an_entry(server: &TestServer, key: &KeyPair) -> (String, Vec
 
 /// Asks for SVIDs of these entries.
 async fn ask(
-    context: &ServerContext,
+    context: &TestServer,
     chain: &[Vec<u8>],
     asked: Vec<(&str, Vec<u8>)>,
 ) -> Result<Vec<svid_wire::batch_new_x509svid_response::Result>, Status> {
@@ -142,7 +140,7 @@ async fn ask(
         })
         .collect();
     let request = request_with_chain(svid_wire::BatchNewX509svidRequest { params }, chain);
-    let service = SvidService::from(context);
+    let service = context.services.svid.clone();
     let response = service.batch_new_x509svid(request).await?;
     Ok(response.into_inner().results)
 }
@@ -150,10 +148,13 @@ async fn ask(
 #[tokio::test(start_paused = true)]
 async fn an_agent_gets_what_it_may_serve_and_nothing_else() {
     let fixture = TestServer::issuing(false).await;
-    let parts = fixture.context.clone();
+    let parts = &fixture;
     let (_, chain) = agent_with_an_entry(&fixture, &KeyPair::generate().unwrap()).await;
     let request = request_with_chain(entry_wire::GetAuthorizedEntriesRequest::default(), &chain);
-    let authorized = EntryService::from(&parts)
+    let authorized = parts
+        .services
+        .entry
+        .clone()
         .get_authorized_entries(request)
         .await
         .unwrap()
@@ -168,7 +169,7 @@ async fn an_agent_gets_what_it_may_serve_and_nothing_else() {
         ("foreign", csr(&workload)),
         ("web", vec![1]),
     ];
-    let results = ask(&parts, &chain, asked).await.unwrap();
+    let results = ask(parts, &chain, asked).await.unwrap();
     let codes: Vec<i32> = results
         .iter()
         .map(|result| result.status.as_ref().unwrap().code)
@@ -188,13 +189,16 @@ async fn an_agent_gets_what_it_may_serve_and_nothing_else() {
         entry_id: "web".into(),
         audience: vec!["db".into()],
     };
-    SvidService::from(&parts)
+    parts
+        .services
+        .svid
+        .clone()
         .new_jwtsvid(request_with_chain(jwt, &chain))
         .await
         .unwrap();
 
     // It administers nothing.
-    let agents = AgentService::from(&parts);
+    let agents = parts.services.agent.clone();
     let list = agents
         .list_agents(request_with_chain(
             wire::ListAgentsRequest::default(),
@@ -214,21 +218,24 @@ async fn an_agent_gets_what_it_may_serve_and_nothing_else() {
 #[tokio::test(start_paused = true)]
 async fn a_banned_agent_gets_nothing_and_does_not_come_back() {
     let fixture = TestServer::issuing(false).await;
-    let parts = fixture.context.clone();
+    let parts = &fixture;
     let (key, workload) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let (token, chain) = agent_with_an_entry(&fixture, &key).await;
-    ask(&parts, &chain, vec![("web", csr(&workload))])
+    ask(parts, &chain, vec![("web", csr(&workload))])
         .await
         .unwrap();
     let id = Some(types::Spiffeid {
         trust_domain: "example.org".into(),
         path: format!("/spire/agent/join_token/{token}"),
     });
-    AgentService::from(&parts)
+    parts
+        .services
+        .agent
+        .clone()
         .ban_agent(local_request(wire::BanAgentRequest { id }))
         .await
         .unwrap();
-    let refused = ask(&parts, &chain, vec![("web", csr(&workload))])
+    let refused = ask(parts, &chain, vec![("web", csr(&workload))])
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
@@ -237,7 +244,7 @@ async fn a_banned_agent_gets_nothing_and_does_not_come_back() {
         "{}",
         refused.message()
     );
-    let again = attest_with(&parts, &token, &key).await.unwrap_err();
+    let again = attest_with(parts, &token, &key).await.unwrap_err();
     assert_eq!(
         again.error_and_grpc_codes().1,
         Code::PermissionDenied,
@@ -249,7 +256,7 @@ async fn a_banned_agent_gets_nothing_and_does_not_come_back() {
 #[tokio::test(start_paused = true)]
 async fn a_connection_is_verified_once_until_the_bundle_changes_or_its_certificate_ends() {
     let fixture = TestServer::issuing(false).await;
-    let parts = &fixture.context;
+    let parts = &fixture;
     let may = async |request: &Request<()>| {
         let permitted = parts
             .guard
@@ -304,11 +311,11 @@ async fn a_connection_is_verified_once_until_the_bundle_changes_or_its_certifica
 #[tokio::test(start_paused = true)]
 async fn a_renewed_svid_replaces_the_old_one_once_it_is_seen() {
     let fixture = TestServer::issuing(false).await;
-    let parts = fixture.context.clone();
+    let parts = &fixture;
     let key = KeyPair::generate().unwrap();
-    let token = token(&parts).await;
-    let first = attest_with(&parts, &token, &key).await.unwrap();
-    let agents = AgentService::from(&parts);
+    let token = token(parts).await;
+    let first = attest_with(parts, &token, &key).await.unwrap();
+    let agents = parts.services.agent.clone();
     let renew = |chain: &[Vec<u8>]| {
         let params = Some(wire::AgentX509svidParams {
             csr: csr(&KeyPair::generate().unwrap()),
@@ -333,7 +340,7 @@ async fn a_renewed_svid_replaces_the_old_one_once_it_is_seen() {
         .svid
         .unwrap()
         .cert_chain;
-    let entries = EntryService::from(&parts);
+    let entries = parts.services.entry.clone();
     let ask = |chain: &[Vec<u8>]| {
         let request = request_with_chain(entry_wire::GetAuthorizedEntriesRequest::default(), chain);
         entries.get_authorized_entries(request)
@@ -349,12 +356,10 @@ async fn a_renewed_svid_replaces_the_old_one_once_it_is_seen() {
 #[tokio::test(start_paused = true)]
 async fn an_agent_that_asks_for_its_entries_without_end_has_to_wait() {
     let fixture = TestServer::issuing(false).await;
-    let parts = fixture.context.clone();
+    let parts = &fixture;
     let key = KeyPair::generate().unwrap();
-    let chain = attest_with(&parts, &token(&parts).await, &key)
-        .await
-        .unwrap();
-    let entries = EntryService::from(&parts);
+    let chain = attest_with(parts, &token(parts).await, &key).await.unwrap();
+    let entries = parts.services.entry.clone();
     let ask = || {
         let request =
             request_with_chain(entry_wire::GetAuthorizedEntriesRequest::default(), &chain);
@@ -377,7 +382,6 @@ async fn a_host_with_a_whole_ipv6_network_has_the_attempts_of_one_address() {
     let fixture = TestServer::new().await;
     let attempt = |address: String| {
         fixture
-            .context
             .guard
             .rate_limit_anonymous_attempt(&Caller::anonymous(address), None)
     };

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use mintmark_proto::header::CONSISTENCY_HEADER;
 use mintmark_proto::mintmark::audit::v1::audit_server::Audit as _;
 use mintmark_proto::mintmark::raft::v1::{CreateEntries, command};
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
@@ -7,8 +8,7 @@ use mintmark_tlog::{Frontier, leaf_hash};
 use tonic::Code;
 
 use super::*;
-use crate::api::consistency::CONSISTENCY_HEADER;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 #[test]
 fn a_proof_is_about_a_tree_that_exists_and_has_the_leaf() {
@@ -81,7 +81,7 @@ async fn create(server: &TestServer, name: &str) {
 #[tokio::test(start_paused = true)]
 async fn a_follower_gets_what_is_committed_and_can_check_it() {
     let fixture = TestServer::new().await;
-    let service = AuditService::from(&fixture.context);
+    let service = fixture.services.audit.clone();
     let request = wire::TailRequest {
         follow: true,
         ..wire::TailRequest::default()
@@ -94,7 +94,7 @@ async fn a_follower_gets_what_is_committed_and_can_check_it() {
     let mut frontier = Frontier::new();
     for name in ["a", "b", "c"] {
         create(&fixture, name).await;
-        let size = fixture.context.consensus.read(State::audit_size);
+        let size = fixture.consensus.read(State::audit_size);
         while frontier.size() < size {
             let chunk = stream.next().await.unwrap().unwrap();
             assert_eq!(chunk.first_index, frontier.size());
@@ -142,7 +142,7 @@ async fn a_follower_gets_what_is_committed_and_can_check_it() {
 #[tokio::test(start_paused = true)]
 async fn following_ends_with_the_server_and_with_a_start_that_does_not_exist() {
     let fixture = TestServer::new().await;
-    let service = AuditService::from(&fixture.context);
+    let service = fixture.services.audit.clone();
     let request = wire::TailRequest {
         start: 99,
         follow: true,
@@ -160,14 +160,14 @@ async fn following_ends_with_the_server_and_with_a_start_that_does_not_exist() {
         .await
         .unwrap()
         .into_inner();
-    fixture.context.tasks.cancellation_token().cancel();
+    fixture.serving.cancellation_token().cancel();
     let ended = stream.next().await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leaves_are_for_administrators_and_proofs_for_everybody() {
-    let service = AuditService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.audit.clone();
     let tail = service
         .tail(anonymous_request(wire::TailRequest::default()))
         .await
@@ -195,7 +195,7 @@ async fn leaves_are_for_administrators_and_proofs_for_everybody() {
 async fn every_reader_may_ask_for_a_fresh_answer() {
     let fixture = TestServer::new().await;
     create(&fixture, "a").await;
-    let service = AuditService::from(&fixture.context);
+    let service = fixture.services.audit.clone();
     let first_leaf = wire::GetInclusionProofRequest {
         leaf_index: 0,
         tree_size: 0,

@@ -5,15 +5,17 @@
 
 use std::sync::Arc;
 
+use mintmark_access::proposer::Proposer;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
-    Actor, DeleteEntries, PutFederation, Refusal, UpdateEntries, command, update_entries,
+    DeleteEntries, PutFederation, Refusal, UpdateEntries, command, update_entries,
 };
 use mintmark_proto::spire::bundle::batch_delete_federated_bundle_request::Mode;
 use mintmark_proto::spire::types;
+use mintmark_state::{ENTRY_BATCH_MAX, State};
 
 use super::super::federated_domains::{
     bundle_not_found_error, check_batch_size, error_status, ok_status, parse_foreign_domain,
@@ -21,7 +23,6 @@ use super::super::federated_domains::{
 };
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{ENTRY_BATCH_MAX, State};
 
 /// Attempts to delete a bundle while entries that federate with its trust domain are being created concurrently.
 const ATTEMPTS: usize = 3;
@@ -43,14 +44,14 @@ pub(super) struct BundleChange {
 /// Stores each bundle for which the change's condition holds.
 pub(super) async fn put_bundles(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     bundles: &[types::Bundle],
     change: &BundleChange,
 ) -> Result<Vec<BundleOutcome>, ApiError> {
     check_batch_size(bundles.len())?;
     let mut outcomes = Vec::new();
     for bundle in bundles {
-        let outcome = match put_bundle(guard, actor, bundle, change).await {
+        let outcome = match put_bundle(guard, proposer, bundle, change).await {
             Ok(bundle) => BundleOutcome {
                 status: Some(ok_status()),
                 bundle: Some(bundle_to_spire(&bundle, change.output_mask.as_ref())),
@@ -67,7 +68,7 @@ pub(super) async fn put_bundles(
 
 async fn put_bundle(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     wire: &types::Bundle,
     change: &BundleChange,
 ) -> Result<Arc<Bundle>, ApiError> {
@@ -85,7 +86,7 @@ async fn put_bundle(
         condition: change.condition.into(),
         ..PutFederation::default()
     };
-    save_federation(guard, actor, wanted).await?;
+    save_federation(guard, proposer, wanted).await?;
     let stands = guard.consensus.read(present);
     // Missing only if it was deleted concurrently.
     stands.ok_or_else(|| bundle_not_found_error(&domain))
@@ -115,7 +116,7 @@ fn merge(present: &Bundle, wanted: Bundle, mask: &types::BundleMask) -> Bundle {
 /// Deletes a bundle. `mode` determines what happens to the entries that federate with its trust domain.
 pub(super) async fn delete_bundle(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     domain_name: &str,
     mode: Mode,
 ) -> Result<(), ApiError> {
@@ -127,10 +128,10 @@ pub(super) async fn delete_bundle(
     let mut attempts = 0;
     loop {
         if mode != Mode::Restrict {
-            release_entries(guard, actor, &domain, mode).await?;
+            release_entries(guard, proposer, &domain, mode).await?;
         }
         attempts += 1;
-        match remove_federation(guard, actor, &domain, true).await {
+        match remove_federation(guard, proposer, &domain, true).await {
             Err(ApiError::Refused {
                 kind: Refusal::Conflict,
                 ..
@@ -143,7 +144,7 @@ pub(super) async fn delete_bundle(
 /// Deletes the entries that federate with a trust domain, or dissociates them from it.
 async fn release_entries(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     domain: &TrustDomain,
     mode: Mode,
 ) -> Result<(), ApiError> {
@@ -170,7 +171,7 @@ async fn release_entries(
                 updates: updates.collect(),
             })
         };
-        let proposed = guard.propose(actor.clone(), body, None).await?;
+        let proposed = guard.propose(proposer.clone(), body, None).await?;
         let mut items = proposed.result.items.into_iter();
         let is_refused = |refusal| !matches!(refusal, Refusal::Unspecified | Refusal::Stale);
         if let Some(item) = items.find(|item| is_refused(item.refusal())) {

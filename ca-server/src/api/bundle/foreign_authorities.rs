@@ -1,8 +1,9 @@
 //! Adds foreign authorities to the trust bundle: those of a SPIRE server in the same trust domain.
 //!
 //! Authorities that are already in the bundle are not proposed again, so the call is idempotent.
-//! `state::foreign_authorities` defines what they are trusted for.
+//! `mintmark_state::foreign_authorities` defines what they are trusted for.
 
+use mintmark_access::Permit;
 use mintmark_identity::bundle::{BundleCertificate, JwtAuthority};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::Certificate;
@@ -11,11 +12,10 @@ use mintmark_proto::convert::bundle::anchors_from_spire;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, command};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
 use mintmark_proto::spire::bundle as wire;
+use mintmark_state::{FORMAT_GUARDS, State};
 
-use crate::policy::Permit;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_GUARDS, State};
 
 /// Adds the request's authorities to the bundle.
 pub(super) async fn append(
@@ -76,8 +76,8 @@ pub(super) async fn append(
         }
     }
     let body = command::Body::AppendAuthorities(AppendAuthorities { authorities });
-    let actor = permit.actor().clone();
-    guard.propose(actor, body, None).await.map(drop)
+    let proposer = permit.proposer();
+    guard.propose(proposer, body, None).await.map(drop)
 }
 
 fn x509_authority(anchor: &BundleCertificate) -> Result<Authority, ApiError> {

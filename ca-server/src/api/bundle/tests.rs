@@ -8,17 +8,17 @@
 use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, RevokeAuthority, command};
 use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_proto::spire::bundle::bundle_server::Bundle as _;
+use mintmark_state::FORMAT_NEWEST;
 use mintmark_state::testing::entry;
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
-use crate::state::FORMAT_NEWEST;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 #[tokio::test(start_paused = true)]
 async fn anybody_reads_the_bundle_and_its_mask_counts() {
     let fixture = TestServer::issuing(false).await;
-    let service = BundleService::from(&fixture.context);
+    let service = fixture.services.bundle.clone();
     let get =
         |output_mask| service.get_bundle(anonymous_request(wire::GetBundleRequest { output_mask }));
     let whole = get(None).await.unwrap().into_inner();
@@ -40,7 +40,7 @@ async fn anybody_reads_the_bundle_and_its_mask_counts() {
 
 #[tokio::test(start_paused = true)]
 async fn what_would_change_the_bundle_is_not_offered_and_says_so() {
-    let service = BundleService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.bundle.clone();
     let request = local_request(wire::PublishJwtAuthorityRequest::default());
     let refused = service.publish_jwt_authority(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);
@@ -68,12 +68,12 @@ async fn what_would_change_the_bundle_is_not_offered_and_says_so() {
 
 #[tokio::test(start_paused = true)]
 async fn id_15_before_the_first_authority_there_is_no_bundle_to_read() {
-    let service = BundleService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.bundle.clone();
     let get = service.get_bundle(anonymous_request(wire::GetBundleRequest::default()));
     let refused = get.await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     assert!(refused.message().starts_with("MM-1312: "), "{refused}");
-    let service = BundleService::from(&TestServer::issuing(false).await.context);
+    let service = TestServer::issuing(false).await.services.bundle.clone();
     let get = service.get_bundle(anonymous_request(wire::GetBundleRequest::default()));
     assert!(!get.await.unwrap().into_inner().x509_authorities.is_empty());
 }
@@ -86,7 +86,7 @@ async fn federating() -> (TestServer, BundleService) {
     let format = FORMAT_NEWEST;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });
     server.apply(raise).await;
-    let service = BundleService::from(&server.context);
+    let service = server.services.bundle.clone();
     (server, service)
 }
 
@@ -192,7 +192,7 @@ async fn a_deleted_bundle_takes_entries_along_only_if_asked_to() {
         let restricted = delete(&service, Mode::Restrict).await;
         assert_eq!(restricted, Code::FailedPrecondition);
         assert_eq!(delete(&service, mode).await, Code::Ok);
-        let left = server.context.consensus.read(|state| {
+        let left = server.consensus.read(|state| {
             let entry = state.entry(&"web".parse().unwrap());
             entry.map(|entry| entry.federates_with.len())
         });
@@ -209,9 +209,9 @@ async fn authorities_of_a_spire_server_count_for_workloads_until_they_are_revoke
     fixture.apply(raise).await;
     // A bundle of the same trust domain, from a cluster that is not this one.
     let other = TestServer::issuing(false).await;
-    let bundle = other.context.consensus.read(|state| state.trust_bundle());
+    let bundle = other.consensus.read(|state| state.trust_bundle());
     let theirs = bundle_to_spire(&bundle.unwrap(), None);
-    let service = BundleService::from(&fixture.context);
+    let service = fixture.services.bundle.clone();
     let append = async || {
         let asked = wire::AppendBundleRequest {
             x509_authorities: theirs.x509_authorities.clone(),
@@ -227,7 +227,7 @@ async fn authorities_of_a_spire_server_count_for_workloads_until_they_are_revoke
     assert_eq!(both.x509_authorities.len(), 2);
     assert_eq!(append().await, both, "the second time changes nothing");
 
-    let consensus = &fixture.context.consensus;
+    let consensus = &fixture.consensus;
     let foreign: Vec<_> = consensus.read(|state| state.foreign_authorities().cloned().collect());
     assert_eq!(foreign.len(), 2);
     for authority in foreign {

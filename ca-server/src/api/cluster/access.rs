@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_access::view::{ScopedState, VisiblePath};
+use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::workload_secret::SecretName;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_access_request::Target as WireTarget;
+use mintmark_state::{Origin, Privilege, Step, Target, Via, join_token_leaf_subject};
 
-use crate::policy::view::{ScopedState, VisiblePath};
 use crate::request::error::ApiError;
-use crate::state::{Origin, Privilege, Step, Target, Via, join_token_leaf_subject};
 
 /// Maximum number of paths, and of privileges, in a response.
 const ITEMS_MAX: usize = 500;

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use mintmark_consensus::AGENTS_PER_QUERY_MAX;
+use mintmark_access::{Permit, ScopedState};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
-use crate::policy::{Permit, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 

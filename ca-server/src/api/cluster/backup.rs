@@ -4,28 +4,28 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use futures_util::{Stream, StreamExt as _};
+use mintmark_access::Caller;
+use mintmark_access::proposer::Proposer;
+use mintmark_backup::age::AgeRecipient;
+use mintmark_backup::create::{BackupSource, CreateBackupError};
+use mintmark_backup::restore::denials::{
+    DenialKind, DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome, has_entry,
+};
+use mintmark_backup::restore::replay::Replay;
 use mintmark_proto::mintmark::approval::v1 as approval;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::cluster::v1 as wire;
-use mintmark_proto::mintmark::raft::v1::{Actor, BeginEpoch, Refusal, command};
+use mintmark_proto::mintmark::raft::v1::{BeginEpoch, Refusal, command};
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_vault::keyring::{Keyring, KeyringError};
+use mintmark_signer::AuditLogKey;
+use mintmark_state::State;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::authority::log_key::{LogKeyError, generate_log_key};
-use crate::backup::age::AgeRecipient;
-use crate::backup::create::{BackupSource, CreateBackupError};
-use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::restore::denials::{
-    DenialKind, DenialReplayStep, LostDenial, PendingDenials, Remedy, ReplayOutcome, has_entry,
-};
-use crate::restore::replay::Replay;
-use crate::state::State;
 
 /// Maximum number of denials that one request can replay.
 const DENIALS_MAX: usize = 50_000;
@@ -36,7 +36,7 @@ pub type BackupStream = Pin<Box<dyn Stream<Item = Result<wire::BackupChunk, Stat
 pub async fn create_backup(
     guard: &RequestGuard,
     backup_source: &BackupSource,
-    actor: Actor,
+    proposer: Proposer,
     request: &wire::CreateBackupRequest,
 ) -> Result<BackupStream, ApiError> {
     let recipients = request.recipients.iter().map(|text| text.parse());
@@ -45,8 +45,9 @@ pub async fn create_backup(
     let asked_for = Allowed::Backup(approval::CreateBackup {
         recipients: recipients.iter().map(ToString::to_string).collect(),
     });
-    let actor = guard.authorize_once(actor, asked_for).await?;
-    let pieces = backup_source.create(actor, recipients).await?;
+    let proposer = guard.authorize_once(proposer, asked_for).await?;
+    let record_start = |body| async move { guard.propose(proposer, body, None).await.map(drop) };
+    let pieces = backup_source.create(recipients, record_start).await?;
     let pieces = ReceiverStream::new(pieces).map(|piece| match piece {
         Ok(piece) => Ok(wire::BackupChunk {
             data: piece.data,
@@ -62,16 +63,10 @@ impl From<CreateBackupError> for ApiError {
     fn from(error: CreateBackupError) -> Self {
         match error {
             CreateBackupError::InvalidRecipientCount => Self::invalid("recipients", error),
-            CreateBackupError::RecordInAuditLog(error) => error,
+
             CreateBackupError::Keyring(error) => Self::Keyring(error),
             error => Self::Backup(describe_with_causes(&error)),
         }
-    }
-}
-
-impl From<LogKeyError> for ApiError {
-    fn from(error: LogKeyError) -> Self {
-        Self::Internal(describe_with_causes(&error))
     }
 }
 
@@ -105,8 +100,8 @@ pub async fn preview_restore(
 /// Starts a new epoch in a running cluster whose data was deliberately restored from an older copy.
 pub async fn confirm_restore(
     guard: &RequestGuard,
-    keyring: &Keyring,
-    actor: Actor,
+    log_key: &AuditLogKey,
+    proposer: Proposer,
     request: &wire::ConfirmRestoreRequest,
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
     check_denial_count(request)?;
@@ -118,10 +113,11 @@ pub async fn confirm_restore(
                     .to_owned(),
         });
     };
-    let actor = allow_confirmation(guard, actor, &request.denials).await?;
+    let proposer = allow_confirmation(guard, proposer, &request.denials).await?;
     let mut denied = PendingDenials::default();
-    let (applied_denials, by_hand) = repeat(guard, &actor, &request.denials, &mut denied).await?;
-    let (log_key, log_key_record, epoch) = create_next_log_key(guard, keyring)?;
+    let (applied_denials, by_hand) =
+        repeat(guard, &proposer, &request.denials, &mut denied).await?;
+    let (log_key, log_key_record, epoch) = log_key.generate_for_next_epoch()?;
     let body = denied.add_to(BeginEpoch {
         epoch,
         ground: "confirmed".to_owned(),
@@ -131,7 +127,7 @@ pub async fn confirm_restore(
         ..BeginEpoch::default()
     });
     guard
-        .propose(actor, command::Body::BeginEpoch(body), None)
+        .propose(proposer, command::Body::BeginEpoch(body), None)
         .await?;
     Ok(wire::ConfirmRestoreResponse {
         epoch,
@@ -143,9 +139,9 @@ pub async fn confirm_restore(
 /// Requires remote callers to have the whole list of denials approved.
 async fn allow_confirmation(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     denials: &[wire::LostDenial],
-) -> Result<Actor, ApiError> {
+) -> Result<Proposer, ApiError> {
     let mut hasher = Sha256::new();
     let mut authorities = BTreeSet::new();
     for denial in denials {
@@ -161,14 +157,14 @@ async fn allow_confirmation(
         denials: u32::try_from(denials.len()).unwrap_or(u32::MAX),
         authorities: authorities.into_iter().collect(),
     });
-    guard.authorize_once(actor, asked_for).await
+    guard.authorize_once(proposer, asked_for).await
 }
 
 /// Replays the denials that the restore lost. Returns the number applied, and those that an operator must replay
 /// manually.
 async fn repeat(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     lost: &[wire::LostDenial],
     denied: &mut PendingDenials,
 ) -> Result<(u64, Vec<wire::LostDenial>), ApiError> {
@@ -182,7 +178,7 @@ async fn repeat(
             .read(|state| denied.replay_step(&denial, state, now));
         let mut remedy = Remedy::Unspecified;
         let outcome = match step {
-            DenialReplayStep::Command(body) => propose_denial(guard, actor, body).await?,
+            DenialReplayStep::Command(body) => propose_denial(guard, proposer, body).await?,
             DenialReplayStep::Deferred if denial.kind() == Some(DenialKind::EntryDeletions) => {
                 deletions.push(one);
                 continue;
@@ -191,7 +187,7 @@ async fn repeat(
             DenialReplayStep::NothingToReplay => ReplayOutcome::NotNeeded,
             DenialReplayStep::NeedsOperator(attempts) => {
                 for (attempt, body) in attempts {
-                    if propose_denial(guard, actor, body).await? == ReplayOutcome::Applied {
+                    if propose_denial(guard, proposer, body).await? == ReplayOutcome::Applied {
                         remedy = attempt;
                         break;
                     }
@@ -206,7 +202,7 @@ async fn repeat(
         }
     }
     for body in denied.entry_deletion_commands() {
-        propose_denial(guard, actor, body).await?;
+        propose_denial(guard, proposer, body).await?;
     }
     // A batch can be rejected as a whole or per entry, and an entry that the actor cannot see is rejected as if it did
     // not exist. Only the state shows which deletions are still needed.
@@ -222,58 +218,24 @@ async fn repeat(
 
 async fn propose_denial(
     guard: &RequestGuard,
-    actor: &Actor,
+    proposer: &Proposer,
     body: command::Body,
 ) -> Result<ReplayOutcome, ApiError> {
-    match guard.propose(actor.clone(), body, None).await {
+    match guard.propose(proposer.clone(), body, None).await {
         Ok(applied) => Ok(ReplayOutcome::from(&applied.result)),
         Err(ApiError::Refused { kind, .. }) => Ok(kind.into()),
         Err(error) => Err(error),
     }
 }
 
-type NextEpochLogKey = (
-    mintmark_proto::mintmark::state::v1::LogKey,
-    mintmark_proto::mintmark::state::v1::VaultRecord,
-    u64,
-);
-
-/// Generates the name and key of the next epoch's audit log.
-///
-/// # Errors
-/// If this server cannot use the vault.
-pub fn create_next_log_key(
-    guard: &RequestGuard,
-    keyring: &Keyring,
-) -> Result<NextEpochLogKey, ApiError> {
-    let known = guard.consensus.read(|state: &State| {
-        let wrapped = state.wrapped_data_key(keyring.node_id()).cloned();
-        let epoch = state.epoch().saturating_add(1);
-        Some((
-            state.cluster_id()?,
-            wrapped?,
-            state.trust_domain()?.clone(),
-            epoch,
-        ))
-    });
-    let (cluster_id, wrapped, trust_domain, epoch) = known.ok_or(KeyringError::NoWrappedDataKey)?;
-    let entropy = &*guard.host.entropy;
-    let seal = |name: &str, bytes: &[u8]| {
-        let sealed = keyring.seal_record(&cluster_id, &wrapped, name, bytes, entropy);
-        sealed.map_err(|error| ApiError::Internal(describe_with_causes(&error)))
-    };
-    let (key, record) = generate_log_key(&guard.host, &trust_domain, epoch, seal)?;
-    Ok((key, record, epoch))
-}
-
 #[cfg(test)]
 mod tests {
     use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat};
+    use mintmark_state::FORMAT_NEWEST;
+    use mintmark_state::testing::{entry, local_actor, role_actor};
 
     use super::*;
-    use crate::api::fixture::TestServer;
-    use crate::state::FORMAT_NEWEST;
-    use crate::state::testing::{entry, local_actor, role_actor};
+    use crate::tests::fixture::{TestServer, proposer};
 
     #[tokio::test(start_paused = true)]
     async fn a_refused_deletion_is_left_to_the_operator() {
@@ -289,13 +251,13 @@ mod tests {
             subject: "web".to_owned(),
             ..wire::LostDenial::default()
         }];
-        let guard = &server.context.guard;
+        let guard = &server.guard;
         for (actor, expected) in [
             (role_actor("/without-a-role"), (0, lost.clone())),
             (local_actor(), (1, Vec::new())),
         ] {
             let mut denied = PendingDenials::default();
-            let outcome = Box::pin(repeat(guard, &actor, &lost, &mut denied)).await;
+            let outcome = Box::pin(repeat(guard, &proposer(actor), &lost, &mut denied)).await;
             assert_eq!(outcome.unwrap(), expected);
         }
     }

@@ -1,14 +1,14 @@
-//! Lists join tokens. The state has only their hashes, and the ID of an agent that used one, which contains the token, is
-//! left out.
+//! Lists join tokens. The state has only their hashes, and the ID of an agent that used one, which contains the token,
+//! is left out.
 
+use mintmark_access::{Caller, Permit};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::state::v1::JoinToken;
+use mintmark_state::State;
 
 use crate::api::filter::PageRequest;
-use crate::policy::{Caller, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 /// Returns the next page of the unexpired tokens that the caller may see, ordered by hash.
 pub(super) async fn list(
@@ -68,8 +68,7 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::{CreateJoinToken, command};
 
     use super::*;
-    use crate::api::cluster::ClusterService;
-    use crate::api::fixture::{START_TIME, TestServer, local_request};
+    use crate::tests::fixture::{START_TIME, TestServer, local_request};
 
     #[tokio::test(start_paused = true)]
     async fn pages_cover_every_token_once_and_contain_no_secret() {
@@ -87,7 +86,7 @@ mod tests {
             server.apply(command::Body::CreateJoinToken(body)).await;
         }
         server.join("a-secret", &[]).await;
-        let service = ClusterService::from(&server.context);
+        let service = server.services.cluster.clone();
         let (mut tokens, mut page_token) = (Vec::new(), String::new());
         for is_last in [false, false, true] {
             let asked = wire::ListJoinTokensRequest {

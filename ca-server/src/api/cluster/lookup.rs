@@ -5,18 +5,18 @@
 
 use std::fmt::Write as _;
 
+use mintmark_access::{Caller, Permit, ScopedState};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Entry};
+use mintmark_state::{State, join_token_leaf_subject};
 use prost::Message as _;
 
 use crate::api::filter::PageRequest;
-use crate::policy::{Caller, Permit, ScopedState};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{State, join_token_leaf_subject};
 
 /// Number of entries or agents scanned per step.
 const RECORDS_PER_SCAN_STEP: usize = 2_000;
@@ -279,7 +279,7 @@ mod tests {
 
     use super::*;
     use crate::api::cluster::ClusterService;
-    use crate::api::fixture::{START_TIME, TestServer, local_request};
+    use crate::tests::fixture::{START_TIME, TestServer, local_request};
 
     fn entry(id: &str, path: &str) -> Entry {
         let selector = |value: &str| Selector {
@@ -333,7 +333,7 @@ mod tests {
         for some in others.collect::<Vec<_>>().chunks(1_000) {
             create(&server, some.to_vec()).await;
         }
-        let service = ClusterService::from(&server.context);
+        let service = server.services.cluster.clone();
         let all = async |text| find(&service, text, 0, "").await;
         assert_eq!(all("SHOP").await, ("e2 e3 e1".into(), String::new()));
         assert_eq!(all("shop unix:path:/opt/e3").await.0, "e3");
@@ -352,7 +352,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_search_that_is_too_long_or_has_a_made_up_token_is_refused() {
-        let service = ClusterService::from(&TestServer::new().await.context);
+        let service = TestServer::new().await.services.cluster.clone();
         let many = "a ".repeat(WORDS_MAX + 1);
         let long = "a".repeat(TEXT_MAX + 1);
         for (text, token) in [(&*many, ""), (&*long, ""), ("a", "x"), ("a", "x y")] {
@@ -427,7 +427,7 @@ mod tests {
         server
             .apply(command::Body::BanAgent(BanAgent { agent_id: banned }))
             .await;
-        let service = ClusterService::from(&server.context);
+        let service = server.services.cluster.clone();
         let list = async |limit, since_ms| {
             let asked = wire::ListExpiringRequest { since_ms, limit };
             let items = service.list_expiring(local_request(asked)).await.unwrap();

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mintmark_access::ScopedState;
 use mintmark_consensus::{ClockState, RaftRole, RaftStatus};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
@@ -11,15 +12,14 @@ use mintmark_proto::convert::ids::selectors_from_state;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, Server};
-
-use crate::authority::statement::trust_domain_pin;
-use crate::cluster::witnesses;
-use crate::health::{clock_offset_ms, clock_state_name};
-use crate::policy::ScopedState;
-use crate::request::error::ApiError;
-use crate::state::{
+use mintmark_signer::authority::statement::trust_domain_pin;
+use mintmark_state::{
     AuthorityKindProgress, NearMatch, ReplacementPhase, State, missing_acknowledgements,
 };
+
+use crate::cluster::witnesses;
+use crate::health::{clock_offset_ms, clock_state_name};
+use crate::request::error::ApiError;
 
 /// Maximum number of awaited parties listed for an authority.
 const AWAITED_NAMES_MAX: usize = 1_000;

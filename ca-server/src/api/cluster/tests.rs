@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::{Entry, Selector, Server, Settings};
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{START_TIME, TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{START_TIME, TestServer, anonymous_request, local_request};
 
 fn selector(text: &str) -> Selector {
     let (kind, value) = text.split_once(':').unwrap();
@@ -69,7 +69,7 @@ async fn explain(
 #[tokio::test(start_paused = true)]
 async fn the_status_is_that_of_this_server() {
     let fixture = TestServer::new().await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let status = service
         .get_status(local_request(wire::GetStatusRequest {}))
         .await
@@ -87,10 +87,7 @@ async fn the_status_is_that_of_this_server() {
     assert_eq!(status.cluster_id, [9; 16]);
     assert!(!status.sealed);
     assert_eq!(status.started_at_ms, START_TIME.unix_millis());
-    assert_eq!(
-        status.audit_size,
-        fixture.context.consensus.read(State::audit_size)
-    );
+    assert_eq!(status.audit_size, fixture.consensus.read(State::audit_size));
     let [member] = &status.members[..] else {
         panic!("one member: {:?}", status.members)
     };
@@ -125,7 +122,7 @@ async fn an_explanation_names_what_matches_what_is_near_and_who_serves() {
         ],
     )
     .await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let web = || ("web".to_owned(), Vec::new(), vec![agent.clone()]);
     assert_eq!(
         explain(&service, "spiffe://example.org/web", &[]).await,
@@ -156,7 +153,7 @@ async fn an_explanation_names_what_matches_what_is_near_and_who_serves() {
 
 #[tokio::test(start_paused = true)]
 async fn questions_that_ask_nothing_or_too_much_are_refused() {
-    let service = ClusterService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.cluster.clone();
     let ask = |spiffe_id: &str, selectors: Vec<Selector>| {
         let request = wire::ExplainEntriesRequest {
             spiffe_id: spiffe_id.into(),
@@ -186,7 +183,7 @@ async fn questions_that_ask_nothing_or_too_much_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn a_change_of_settings_names_what_it_changes_and_is_made_once() {
     let fixture = TestServer::new().await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let change = || {
         let asked = wire::ChangeSettingsRequest {
             x509_svid_ttl_seconds: Some(1_800),
@@ -196,7 +193,7 @@ async fn a_change_of_settings_names_what_it_changes_and_is_made_once() {
         service.change_settings(local_request(asked))
     };
     let now = || {
-        let consensus = &fixture.context.consensus;
+        let consensus = &fixture.consensus;
         consensus.read(|state| (state.settings().cloned(), state.audit_size()))
     };
     let (before, leaves) = now();
@@ -219,7 +216,7 @@ async fn a_change_of_settings_names_what_it_changes_and_is_made_once() {
 #[tokio::test(start_paused = true)]
 async fn settings_that_do_not_fit_together_are_refused_with_what_would_fit() {
     let fixture = TestServer::new().await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let none = wire::ChangeSettingsRequest::default;
     let refused = [
         (
@@ -251,7 +248,7 @@ async fn settings_that_do_not_fit_together_are_refused_with_what_would_fit() {
             "pq is unknown",
         ),
     ];
-    let settings = || fixture.context.consensus.read(|s| s.settings().cloned());
+    let settings = || fixture.consensus.read(|s| s.settings().cloned());
     let before = settings();
     for (asked, says) in refused {
         let refused = service
@@ -266,7 +263,7 @@ async fn settings_that_do_not_fit_together_are_refused_with_what_would_fit() {
 
 #[tokio::test(start_paused = true)]
 async fn the_cluster_is_for_administrators() {
-    let service = ClusterService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.cluster.clone();
     let status = service
         .get_status(anonymous_request(wire::GetStatusRequest {}))
         .await;
@@ -321,11 +318,11 @@ async fn authorities_follow_each_other_without_anybody_asking() {
         settings.agent_svid_ttl_seconds = 60;
     })
     .await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let mut seen = BTreeSet::new();
     for _ in 0..200 {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-        let now = fixture.context.host.clock.now();
+        let now = fixture.host.clock.now();
         let list = service
             .list_authorities(local_request(wire::ListAuthoritiesRequest {}))
             .await;
@@ -361,7 +358,7 @@ async fn authorities_follow_each_other_without_anybody_asking() {
 #[tokio::test(start_paused = true)]
 async fn an_operator_prepares_an_authority_once() {
     let fixture = TestServer::issuing(false).await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let prepare = || {
         let kind = AuthorityKind::X509.into();
         service.prepare_authority(local_request(wire::PrepareAuthorityRequest { kind }))
@@ -402,7 +399,7 @@ fn silent() -> AdmitServer {
 #[tokio::test(start_paused = true)]
 async fn a_removed_server_takes_no_key_along_that_still_signs() {
     let fixture = TestServer::issuing(false).await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let remove = |node_id| {
         service.remove_server(local_request(wire::RemoveServerRequest {
             node_id,
@@ -414,13 +411,13 @@ async fn a_removed_server_takes_no_key_along_that_still_signs() {
         assert_eq!(remove(node_id).await.unwrap_err().code(), code);
     }
     fixture.apply(command::Body::AdmitServer(silent())).await;
-    let services = &fixture.context;
+    let services = &fixture;
     crate::cluster::reconcile::start_reconciling_members(
         services.consensus.clone(),
-        &services.tasks,
+        &services.serving,
     );
     let active = || {
-        fixture.context.consensus.read(|state| {
+        fixture.consensus.read(|state| {
             let kinds = [AuthorityKind::X509, AuthorityKind::Jwt];
             kinds.map(|kind| state.active_authority(kind).unwrap().id.clone())
         })
@@ -430,7 +427,7 @@ async fn a_removed_server_takes_no_key_along_that_still_signs() {
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     assert!(remove(2).await.unwrap().into_inner().has_left);
     let replaced = async {
-        let mut applied = fixture.context.consensus.watch_position();
+        let mut applied = fixture.consensus.watch_position();
         while active().iter().any(|id| before.contains(id)) {
             applied.changed().await.unwrap();
         }
@@ -448,10 +445,10 @@ async fn a_removed_server_takes_no_key_along_that_still_signs() {
 #[tokio::test(start_paused = true)]
 async fn authorities_are_not_replaced_by_command_while_older_servers_may_be_there() {
     let fixture = TestServer::issuing(false).await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let replace =
         || service.replace_authorities(local_request(wire::ReplaceAuthoritiesRequest::default()));
-    let leaves = || fixture.context.consensus.read(State::audit_size);
+    let leaves = || fixture.consensus.read(State::audit_size);
     let before = leaves();
     let refused = replace().await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
@@ -461,7 +458,7 @@ async fn authorities_are_not_replaced_by_command_while_older_servers_may_be_ther
         before,
         "an older server would stop at the command"
     );
-    let format = crate::state::FORMAT_AUTHORITY_REPLACEMENT;
+    let format = mintmark_state::FORMAT_AUTHORITY_REPLACEMENT;
     let raise = mintmark_proto::mintmark::raft::v1::RaiseFormat { format };
     fixture.apply(command::Body::RaiseFormat(raise)).await;
     assert!(replace().await.unwrap().into_inner().started);
@@ -470,12 +467,12 @@ async fn authorities_are_not_replaced_by_command_while_older_servers_may_be_ther
 #[tokio::test(start_paused = true)]
 async fn a_tainted_authority_is_not_revoked_before_another_took_its_place() {
     let fixture = TestServer::issuing(false).await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     // The next authority waits for it.
     fixture.apply(command::Body::AdmitServer(silent())).await;
     let active = || {
         let active = |state: &State| state.active_authority(AuthorityKind::X509).cloned();
-        fixture.context.consensus.read(active).unwrap()
+        fixture.consensus.read(active).unwrap()
     };
     let authority_id = active().id;
     let revoke = || {
@@ -492,7 +489,7 @@ async fn a_tainted_authority_is_not_revoked_before_another_took_its_place() {
     assert!(refused.message().starts_with("MM-1216"), "{refused:?}");
 
     let replaced = async {
-        let mut applied = fixture.context.consensus.watch_position();
+        let mut applied = fixture.consensus.watch_position();
         while active().id == authority_id {
             applied.changed().await.unwrap();
         }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mintmark_audit::detection::job::DetectionJob;
-use mintmark_audit::detection::rule::parse_rules;
+use mintmark_audit::detection::DetectionJob;
+use mintmark_events::detection::rule::parse_rules;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::compliance::v1::compliance_server::Compliance as _;
 use mintmark_proto::mintmark::raft::v1::RaiseFormat;
@@ -15,7 +15,7 @@ use mintmark_state::FORMAT_NEWEST;
 use prost::Message as _;
 
 use super::*;
-use crate::api::fixture::{START_TIME, TestServer, local_request};
+use crate::tests::fixture::{START_TIME, TestServer, local_request};
 
 async fn server() -> TestServer {
     let server = TestServer::new().await;
@@ -28,7 +28,7 @@ async fn server() -> TestServer {
 #[tokio::test(start_paused = true)]
 async fn a_report_is_answered_with_its_leaf() {
     let server = server().await;
-    let service = ComplianceService::from(&server.context);
+    let service = server.services.compliance.clone();
     let asked = wire::RecordReportRequest {
         kind: "gdpr".into(),
         sha256: vec![1; 32],
@@ -45,7 +45,7 @@ async fn a_report_is_answered_with_its_leaf() {
 #[tokio::test(start_paused = true)]
 async fn an_incident_is_answered_as_it_stands() {
     let server = server().await;
-    let service = ComplianceService::from(&server.context);
+    let service = server.services.compliance.clone();
     let incident = Some(Incident {
         text: "a key leaked".into(),
         aware_at_ms: START_TIME.unix_millis(),
@@ -76,8 +76,8 @@ fields: [subject]
 #[tokio::test(start_paused = true)]
 async fn the_leader_records_what_a_rule_finds_once() {
     let server = server().await;
-    let context = &server.context;
-    let service = ComplianceService::from(context);
+    let context = &server;
+    let service = context.services.compliance.clone();
     let incident = Some(Incident {
         text: "a key leaked".into(),
         aware_at_ms: START_TIME.unix_millis(),
@@ -107,7 +107,7 @@ async fn the_leader_records_what_a_rule_finds_once() {
             rules: parse_rules("a.yaml", RULE.as_bytes()).unwrap(),
             metrics: context.metrics.detection.clone(),
         };
-        let token = context.tasks.cancellation_token().child_token();
+        let token = context.serving.cancellation_token().child_token();
         let schedule =
             PeriodicSchedule::new(Duration::from_secs(1), LoopWaker::new(), token.clone());
         tasks.spawn("detection", job.run(schedule));

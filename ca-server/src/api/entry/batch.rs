@@ -5,18 +5,20 @@
 
 use std::sync::Arc;
 
+use mintmark_access::proposer::Proposer;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_proto::convert::entry::entry_to_spire;
-use mintmark_proto::mintmark::raft::v1::{Actor, ItemResult, Refusal, command};
+use mintmark_proto::mintmark::raft::v1::{ItemResult, Refusal, command};
 use mintmark_proto::spire::types;
+use mintmark_state::ENTRY_BATCH_MAX;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use crate::api::entry::EntryService;
+use crate::api::federated_domains::ok_status;
 use crate::request::error::ApiError;
-use crate::state::ENTRY_BATCH_MAX;
 
 /// Maximum number of items per request. Except for deletions, this is more than fit into a message. SPIRE's CLI sends
 /// whole files.
@@ -34,32 +36,26 @@ pub(super) enum ItemOutcome {
 }
 
 impl ItemOutcome {
-    /// Returns the item's status and the resulting entry.
-    pub(super) fn to_wire(
-        &self,
-        mask: Option<&types::EntryMask>,
-    ) -> (types::Status, Option<types::Entry>) {
+    pub(super) fn status(&self) -> types::Status {
         match self {
-            Self::Failed(error) => (error.to_item_status(), None),
-            Self::Decided(item) => {
-                let entry = item.entry.as_ref().and_then(|entry| {
-                    let entry = RegistrationEntry::try_from(entry).ok()?;
-                    Some(entry_to_spire(&entry, mask))
-                });
-                let status = match item.refusal() {
-                    Refusal::Unspecified => types::Status {
-                        code: 0,
-                        message: "OK".to_owned(),
-                    },
-                    refusal => ApiError::Refused {
-                        kind: refusal,
-                        detail: item.detail.clone(),
-                    }
-                    .to_item_status(),
-                };
-                (status, entry)
-            }
+            Self::Failed(error) => error.to_item_status(),
+            Self::Decided(item) => match item.refusal() {
+                Refusal::Unspecified => ok_status(),
+                kind => {
+                    let detail = item.detail.clone();
+                    ApiError::Refused { kind, detail }.to_item_status()
+                }
+            },
         }
+    }
+
+    /// Returns the entry that the state created, updated or already had.
+    pub(super) fn entry(&self, mask: Option<&types::EntryMask>) -> Option<types::Entry> {
+        let Self::Decided(item) = self else {
+            return None;
+        };
+        let entry = RegistrationEntry::try_from(item.entry.as_ref()?).ok()?;
+        Some(entry_to_spire(&entry, mask))
     }
 
     /// Returns true if the item was based on a revision that has since changed.
@@ -142,7 +138,7 @@ impl EntryService {
     /// If the batch needed a single command and that command failed.
     pub(super) async fn propose_items<T: Message>(
         &self,
-        actor: &Actor,
+        proposer: &Proposer,
         idempotency_key: Option<[u8; 16]>,
         asked: Vec<Result<T, ApiError>>,
         body: impl Fn(Vec<T>) -> command::Body + Send,
@@ -160,7 +156,7 @@ impl EntryService {
             };
             match self
                 .0
-                .propose(actor.clone(), body(part), idempotency_key)
+                .propose(proposer.clone(), body(part), idempotency_key)
                 .await
             {
                 Ok(proposed) => {
@@ -266,10 +262,7 @@ mod tests {
             }))
         };
         let merged = merge(places, vec![item(7), item(8)]).unwrap();
-        let codes: Vec<i32> = merged
-            .iter()
-            .map(|outcome| outcome.to_wire(None).0.code)
-            .collect();
+        let codes: Vec<i32> = merged.iter().map(|outcome| outcome.status().code).collect();
         assert_eq!(codes, [3, 0, 3, 0]);
         assert!(matches!(&merged[3], ItemOutcome::Decided(item) if item.leaf_index == 8));
         let (_, places) = sort(vec![Ok("a".to_owned()), Ok("b".to_owned())]);

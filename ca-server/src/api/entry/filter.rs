@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use mintmark_access::ScopedState;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -15,7 +16,6 @@ use mintmark_proto::spire::entry::{count_entries_request, list_entries_request};
 use mintmark_proto::spire::types;
 
 use crate::api::filter::{SetMatch, parse_selector_match};
-use crate::policy::ScopedState;
 use crate::request::error::ApiError;
 
 /// Number of entries scanned per step.

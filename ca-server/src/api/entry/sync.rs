@@ -9,6 +9,7 @@ use std::iter;
 use std::sync::Arc;
 
 use async_stream::try_stream;
+use mintmark_access::Caller;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -17,16 +18,15 @@ use mintmark_proto::spire::entry::{
     EntryRevision, SyncAuthorizedEntriesRequest, SyncAuthorizedEntriesResponse,
 };
 use mintmark_proto::spire::types::EntryMask;
+use mintmark_state::State;
 use prost::Message;
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
-use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::state::State;
 
 /// Maximum number of entries sent in full, and per page. The same as in SPIRE.
 const FULL_ENTRIES_MAX: usize = 500;
@@ -55,25 +55,25 @@ pub(super) fn sync_authorized_entries(
         }
         let mask = first.output_mask;
         // The slot is held until the agent has read the response, which limits it to one response at a time.
-        let mut turn = guard.acquire_query_slot(&caller).await;
+        let mut slot = guard.acquire_query_slot(&caller).await;
         guard.check_fresh()?;
-        let look = |state: &State, now| turn.run_timed(|| authorized_entries(state, &agent, now));
+        let look = |state: &State, now| slot.run_timed(|| authorized_entries(state, &agent, now));
         let found = stream_caller.read(&guard, look).await?;
         for page in opening(found, mask) {
             // Time may have passed while a slow reader consumed the previous page.
             stream_caller.check(&guard).await?;
             yield page;
         }
-        drop(turn);
+        drop(slot);
         while let Some(request) = requests.next().await.transpose()? {
             if request.output_mask.is_some() {
                 Err(ApiError::invalid("output_mask", "is for the first message"))?;
             }
-            let mut turn = guard.acquire_query_slot(&caller).await;
+            let mut slot = guard.acquire_query_slot(&caller).await;
             guard.check_fresh()?;
             let mut found = Vec::new();
             for ids in each_once(request.ids).chunks(FULL_ENTRIES_MAX) {
-                let look = |state: &State, now| turn.run_timed(|| wanted(state, &agent, ids, now));
+                let look = |state: &State, now| slot.run_timed(|| wanted(state, &agent, ids, now));
                 found.extend(stream_caller.read(&guard, look).await?);
             }
             for page in entry_pages(found, mask) {
@@ -194,7 +194,7 @@ mod tests {
     use mintmark_proto::mintmark::state::v1 as state;
 
     use super::*;
-    use crate::api::fixture::{START_TIME, TestServer};
+    use crate::tests::fixture::{START_TIME, TestServer};
 
     #[test]
     fn pages_say_whether_more_follow() {
@@ -258,7 +258,7 @@ mod tests {
         mask: Option<EntryMask>,
     ) -> Vec<SyncAuthorizedEntriesResponse> {
         let found = |state: &State| authorized_entries(state, agent, START_TIME);
-        opening(fixture.context.consensus.read(found), mask).collect()
+        opening(fixture.consensus.read(found), mask).collect()
     }
 
     /// Returns the response to a request for these IDs.
@@ -270,7 +270,7 @@ mod tests {
     ) -> Vec<SyncAuthorizedEntriesResponse> {
         let ids = each_once(ids.to_vec());
         let found = |state: &State| wanted(state, agent, &ids, START_TIME);
-        entry_pages(fixture.context.consensus.read(found), mask).collect()
+        entry_pages(fixture.consensus.read(found), mask).collect()
     }
 
     #[tokio::test(start_paused = true)]

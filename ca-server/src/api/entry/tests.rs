@@ -11,7 +11,7 @@ use mintmark_proto::spire::types::selector_match::MatchBehavior;
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 fn id(path: &str) -> types::Spiffeid {
     types::Spiffeid {
@@ -43,7 +43,7 @@ fn wanted(name: &str, with: &[&str]) -> types::Entry {
 }
 
 async fn service() -> EntryService {
-    EntryService::from(&TestServer::new().await.context)
+    TestServer::new().await.services.entry.clone()
 }
 
 async fn create(
@@ -126,7 +126,7 @@ async fn a_repeated_creation_gives_the_first_result_and_another_request_does_not
         let key = "00112233445566778899aabbccddeeff".parse().unwrap();
         request
             .metadata_mut()
-            .insert(crate::api::IDEMPOTENCY_HEADER, key);
+            .insert(mintmark_proto::header::IDEMPOTENCY_HEADER, key);
         request
     };
     let first = service
@@ -152,7 +152,7 @@ async fn a_repeated_creation_gives_the_first_result_and_another_request_does_not
     let key = "0011".parse().unwrap();
     malformed
         .metadata_mut()
-        .insert(crate::api::IDEMPOTENCY_HEADER, key);
+        .insert(mintmark_proto::header::IDEMPOTENCY_HEADER, key);
     assert_eq!(
         code(service.batch_create_entry(malformed).await),
         Code::InvalidArgument
@@ -515,7 +515,7 @@ async fn entries_from_a_file_have_its_origin_in_their_ids() {
             output_mask: None,
         });
         let digits = digits.parse().unwrap();
-        request.metadata_mut().insert(origin::ORIGIN_HEADER, digits);
+        request.metadata_mut().insert(ORIGIN_HEADER, digits);
         request
     };
     let refused = service.batch_create_entry(asked("entries.yaml")).await;

@@ -1,16 +1,16 @@
 //! Delegations, with which an operator lets a workload act on their behalf.
 //!
 //! The delegating operator is always the caller, never a request field. Operators can list and end only their own
-//! delegations. The rules are in `state::delegations`, and `mintmark_agent` issues the tokens.
+//! delegations. The rules are in `mintmark_state::delegations`, and `mintmark_agent` issues the tokens.
 
+use mintmark_access::Permit;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::raft::v1::{CreateDelegation, EndDelegation, command};
+use mintmark_state::State;
 
 use super::ExchangeService;
-use crate::policy::Permit;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 impl ExchangeService {
     pub(super) async fn delegate(
@@ -19,7 +19,6 @@ impl ExchangeService {
         request: wire::CreateDelegationRequest,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<wire::CreateDelegationResponse, ApiError> {
-        let actor = permit.actor();
         let body = command::Body::CreateDelegation(CreateDelegation {
             program: request.program.clone(),
             audience: request.audience.clone(),
@@ -27,7 +26,7 @@ impl ExchangeService {
             entry_ids: request.entry_ids.clone(),
         });
         self.guard
-            .propose(actor.clone(), body, idempotency_key)
+            .propose(permit.proposer(), body, idempotency_key)
             .await?;
         let is_new = |one: &wire::Delegation| {
             one.program == request.program && one.audience == request.audience
@@ -39,7 +38,7 @@ impl ExchangeService {
         })?;
         Ok(wire::CreateDelegationResponse {
             delegation: Some(delegation),
-            spiffe_id: actor.spiffe_id.clone(),
+            spiffe_id: permit.actor().spiffe_id.clone(),
         })
     }
 
@@ -60,9 +59,9 @@ impl ExchangeService {
     ) -> Result<(), ApiError> {
         let wire::EndDelegationRequest { program, audience } = request;
         let body = command::Body::EndDelegation(EndDelegation { program, audience });
-        let actor = permit.actor().clone();
+        let proposer = permit.proposer();
         self.guard
-            .propose(actor, body, idempotency_key)
+            .propose(proposer, body, idempotency_key)
             .await
             .map(drop)
     }

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use wire::exchange_server::Exchange as _;
 
 use super::*;
-use crate::api::entry::EntryService;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 const PARENT: &str = "spiffe://example.org/spire/issuer/github";
 
@@ -28,11 +27,11 @@ impl Place {
     async fn new() -> Self {
         let server = Box::pin(TestServer::issuing(false)).await;
         let format = RaiseFormat {
-            format: FORMAT_WITHDRAWALS,
+            format: FORMAT_RELEASE_0_3,
         };
         server.apply(command::Body::RaiseFormat(format)).await;
-        let provider = FakeIdentityProvider::start(&server.context.host, "127.0.0.1:9000").await;
-        let service = ExchangeService::from(&server.context);
+        let provider = FakeIdentityProvider::start(&server.host, "127.0.0.1:9000").await;
+        let service = server.services.exchange.clone();
         let place = Self {
             server,
             provider,
@@ -130,7 +129,7 @@ async fn a_job_gets_svids_for_its_token_once() {
     let given = place.exchange(&key, &token, with_audience).await.unwrap();
     assert_eq!(given.spiffe_id, "spiffe://example.org/ci/deploy");
     assert_eq!(given.jwt_svids.len(), 2);
-    let now = place.server.context.host.clock.now().unix_millis();
+    let now = place.server.host.clock.now().unix_millis();
     assert!(given.not_after_ms > now && given.not_after_ms <= now + 3_600_000);
     assert!(given.jwt_not_after_ms > now);
     // Whoever checks `jti` accepts each once.
@@ -193,7 +192,7 @@ async fn who_gets_nothing_hears_why() {
 #[tokio::test(start_paused = true)]
 async fn servers_ask_only_issuers_that_an_admin_added() {
     let place = Box::pin(Place::new()).await;
-    let host = &place.server.context.host;
+    let host = &place.server.host;
     let thief = FakeIdentityProvider::start(host, "127.0.0.1:9001").await;
     let own = &place.provider.issuer;
     // Each is the real issuer to whoever compares only a part.
@@ -332,7 +331,7 @@ async fn an_entry_for_the_jobs_of_everybody_is_refused() {
         entries: vec![entry],
         output_mask: None,
     };
-    let service = EntryService::from(&place.server.context);
+    let service = place.server.services.entry.clone();
     let created = service.batch_create_entry(local_request(request)).await;
     let results = created.unwrap().into_inner().results;
     let said = &results[0].status.as_ref().unwrap().message;

@@ -31,19 +31,17 @@ use mintmark_proto::mintmark::secrets::v1::secrets_server::Secrets as _;
 use mintmark_proto::mintmark::signin::v1 as signin;
 use mintmark_proto::mintmark::signin::v1::sign_in_server::SignIn as _;
 use mintmark_proto::mintmark::state::v1::{Entry, Role};
-use mintmark_proto::spire::agent as agents;
 use mintmark_proto::spire::agent::agent_server::Agent as _;
-use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_server::Bundle as _;
-use mintmark_proto::spire::entry as entries;
 use mintmark_proto::spire::entry::entry_server::Entry as _;
-use mintmark_proto::spire::localauthority as authorities;
 use mintmark_proto::spire::localauthority::local_authority_server::LocalAuthority as _;
-use mintmark_proto::spire::svid as svids;
 use mintmark_proto::spire::svid::svid_server::Svid as _;
-use mintmark_proto::spire::trustdomain as domains;
 use mintmark_proto::spire::trustdomain::trust_domain_server::TrustDomain as _;
-use mintmark_proto::spire::types;
+use mintmark_proto::spire::{
+    agent as agents, bundle as bundles, entry as entries, localauthority as authorities,
+    svid as svids, trustdomain as domains, types,
+};
+use mintmark_state::FORMAT_NEWEST;
 use mintmark_state::testing::{
     entry, grant, id_from_byte, operator_actor, operator_path, selectors, spiffe_id_text,
 };
@@ -51,22 +49,8 @@ use rcgen::{CertificateParams, KeyPair, SanType};
 use tonic::Code;
 
 use super::*;
-use crate::api::agent::AgentService;
-use crate::api::approval::ApprovalService;
 use crate::api::audit::AuditService;
-use crate::api::bundle::BundleService;
-use crate::api::cluster::ClusterService;
-use crate::api::compliance::ComplianceService;
-use crate::api::entry::EntryService;
-use crate::api::exchange::ExchangeService;
-use crate::api::federation::FederationService;
-use crate::api::fixture::{TestServer, local_request, request_with_chain};
-use crate::api::local_authority::LocalAuthorityService;
-use crate::api::secrets::SecretsService;
-use crate::api::sign_in::SignInService;
-use crate::api::svid::SvidService;
-use crate::api::trust_domain::TrustDomainService;
-use crate::state::FORMAT_NEWEST;
+use crate::tests::fixture::{TestServer, local_request, proposer, request_with_chain};
 
 /// Who asks, by the byte of the operator's id.
 const ACME: u8 = 1;
@@ -144,7 +128,7 @@ impl World {
     }
 
     async fn suspend(&self, operator: u8) {
-        let service = GovernanceService::from(&self.server.context);
+        let service = self.server.services.governance.clone();
         let id = id_from_byte(operator);
         let asked = wire::SuspendOperatorRequest { id };
         let answer = service
@@ -163,13 +147,13 @@ async fn mint(server: &TestServer, path: &str) -> Vec<Vec<u8>> {
     )];
     let csr = params.serialize_request(&key).unwrap().der().to_vec();
     let asked = svids::MintX509svidRequest { csr, ttl: 0 };
-    let service = SvidService::from(&server.context);
+    let service = server.services.svid.clone();
     let minted = service.mint_x509svid(local_request(asked)).await.unwrap();
     minted.into_inner().svid.unwrap().cert_chain
 }
 
 async fn enable(server: &TestServer) {
-    let service = GovernanceService::from(&server.context);
+    let service = server.services.governance.clone();
     let first = Some(grant(0xff, &["group:admins"], Role::Admin, "/"));
     let enabled = service
         .enable(local_request(wire::EnableRequest { first }))
@@ -178,14 +162,14 @@ async fn enable(server: &TestServer) {
 }
 
 async fn put(server: &TestServer, grant: record::Grant) {
-    let service = GovernanceService::from(&server.context);
+    let service = server.services.governance.clone();
     let grant = Some(grant);
     let put = service.put_grant(local_request(wire::PutGrantRequest { grant }));
     put.await.unwrap();
 }
 
 async fn sign_in(server: &TestServer, operator: u8, group: &str) {
-    let now = server.context.host.clock.now();
+    let now = server.host.clock.now();
     let operator = record::Operator {
         id: id_from_byte(operator),
         selectors: selectors(&[group]),
@@ -253,11 +237,14 @@ fn wire_id(id: &SpiffeId) -> Option<types::Spiffeid> {
 
 /// Asks for everything of the other tenant by one action. `None`: no operator can ask.
 async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<String, Code>> {
-    let parts = &world.server.context;
-    let (entry, agent) = (EntryService::from(parts), AgentService::from(parts));
-    let (cluster, audit) = (ClusterService::from(parts), AuditService::from(parts));
-    let (svid, bundle) = (SvidService::from(parts), BundleService::from(parts));
-    let (governance, signing) = (GovernanceService::from(parts), SignInService::from(parts));
+    let parts = &world.server;
+    let (entry, agent) = (parts.services.entry.clone(), parts.services.agent.clone());
+    let (cluster, audit) = (parts.services.cluster.clone(), parts.services.audit.clone());
+    let (svid, bundle) = (parts.services.svid.clone(), parts.services.bundle.clone());
+    let (governance, signing) = (
+        parts.services.governance.clone(),
+        parts.services.sign_in.clone(),
+    );
     let others = wire_id(&world.agents[1]);
     let theirs = types::Entry {
         id: format!("{OTHERS}-web"),
@@ -514,10 +501,13 @@ async fn ask_about_others(
     operator: u8,
     action: Action,
 ) -> Option<Result<String, Code>> {
-    let parts = &world.server.context;
-    let (bundle, domain) = (BundleService::from(parts), TrustDomainService::from(parts));
-    let authority = LocalAuthorityService::from(parts);
-    let federation = FederationService::from(parts);
+    let parts = &world.server;
+    let (bundle, domain) = (
+        parts.services.bundle.clone(),
+        parts.services.trust_domain.clone(),
+    );
+    let authority = parts.services.local_authority.clone();
+    let federation = parts.services.federation.clone();
     macro_rules! told {
         ($service:ident.$method:ident($message:ty)) => {
             told(
@@ -586,7 +576,7 @@ async fn ask_of_compliance(
     operator: u8,
     action: Action,
 ) -> Option<Result<String, Code>> {
-    let service = ComplianceService::from(&world.server.context);
+    let service = world.server.services.compliance.clone();
     macro_rules! by {
         ($message:expr) => {
             world.by(operator, $message)
@@ -629,8 +619,8 @@ async fn ask_of_approvals(
     operator: u8,
     action: Action,
 ) -> Option<Result<String, Code>> {
-    let approvals = ApprovalService::from(&world.server.context);
-    let exchange = ExchangeService::from(&world.server.context);
+    let approvals = world.server.services.approvals.clone();
+    let exchange = world.server.services.exchange.clone();
     let id = id_from_byte(AUDITOR);
     macro_rules! told {
         ($service:ident.$method:ident($message:expr)) => {
@@ -708,7 +698,7 @@ async fn ask_for_secrets(
     operator: u8,
     action: Action,
 ) -> Option<Result<String, Code>> {
-    let service = SecretsService::from(&world.server.context);
+    let service = world.server.services.secrets.clone();
     let (name, entry_id) = (format!("{OTHERS}-key"), "web".to_owned());
     macro_rules! told {
         ($method:ident($message:expr)) => {
@@ -798,7 +788,6 @@ async fn a_tenant_reaches_nothing_of_others_by_any_method() {
     }
     let still = world
         .server
-        .context
         .consensus
         .read(|state| state.entry(&"umbrella-web".parse().unwrap()).cloned());
     assert_eq!(still.unwrap().hint, "");
@@ -807,7 +796,7 @@ async fn a_tenant_reaches_nothing_of_others_by_any_method() {
 #[tokio::test(start_paused = true)]
 async fn what_is_hidden_is_answered_like_what_does_not_exist() {
     let world = World::new().await;
-    let service = EntryService::from(&world.server.context);
+    let service = world.server.services.entry.clone();
     let get = async |id: &str| {
         let asked = entries::GetEntryRequest {
             id: id.to_owned(),
@@ -841,7 +830,7 @@ async fn what_is_hidden_is_answered_like_what_does_not_exist() {
 #[tokio::test(start_paused = true)]
 async fn a_suspended_operator_is_out_within_a_second() {
     let world = World::new().await;
-    let audit = AuditService::from(&world.server.context);
+    let audit = world.server.services.audit.clone();
     let follow = || audit::TailRequest {
         follow: true,
         ..Default::default()
@@ -855,7 +844,7 @@ async fn a_suspended_operator_is_out_within_a_second() {
         }
         if ends_by == "grant" {
             let id = id_from_byte(operator);
-            let service = GovernanceService::from(&world.server.context);
+            let service = world.server.services.governance.clone();
             let ended = service.end_grant(local_request(wire::EndGrantRequest { id }));
             ended.await.unwrap();
         } else {
@@ -879,7 +868,7 @@ async fn a_suspended_operator_is_out_within_a_second() {
 #[tokio::test(start_paused = true)]
 async fn an_idle_stream_ends_with_the_session() {
     let world = World::new().await;
-    let audit = AuditService::from(&world.server.context);
+    let audit = world.server.services.audit.clone();
     let asked = audit::TailRequest {
         follow: true,
         from_end: true,
@@ -907,7 +896,7 @@ async fn spires_clients_and_admins_by_entry_notice_nothing() {
     };
     create(&fixture, vec![admin]).await;
     let (ops, web) = (mint(&fixture, "/ops").await, mint(&fixture, "/web").await);
-    let service = EntryService::from(&fixture.context);
+    let service = fixture.services.entry.clone();
     let answers = async || {
         let mut answers = Vec::new();
         for chain in [&ops, &web] {
@@ -931,7 +920,7 @@ async fn spires_clients_and_admins_by_entry_notice_nothing() {
 #[tokio::test(start_paused = true)]
 async fn governance_begins_at_a_server_and_says_how_it_stands() {
     let world = World::new().await;
-    let service = GovernanceService::from(&world.server.context);
+    let service = world.server.services.governance.clone();
     let first = Some(grant(7, &["a:b"], Role::Admin, "/"));
     let asked = wire::EnableRequest { first };
     let refused = service.enable(world.by(AUDITOR, asked.clone())).await;
@@ -949,11 +938,11 @@ async fn governance_begins_at_a_server_and_says_how_it_stands() {
 #[tokio::test(start_paused = true)]
 async fn an_auditor_may_probe_a_commit_and_nothing_is_written_unless_requested() {
     let world = World::new().await;
-    let service = ClusterService::from(&world.server.context);
+    let service = world.server.services.cluster.clone();
     let status = async |is_probing: bool| {
         let mut request = world.by(AUDITOR, cluster::GetStatusRequest {});
         if is_probing {
-            let header = crate::cluster::commit_probe::PROBE_COMMIT_HEADER;
+            let header = mintmark_proto::header::PROBE_COMMIT_HEADER;
             let value = tonic::metadata::MetadataValue::from_static("true");
             request.metadata_mut().insert(header, value);
         }
@@ -970,7 +959,7 @@ async fn an_auditor_may_probe_a_commit_and_nothing_is_written_unless_requested()
 #[tokio::test(start_paused = true)]
 async fn lists_come_in_pages() {
     let world = World::new().await;
-    let service = GovernanceService::from(&world.server.context);
+    let service = world.server.services.governance.clone();
     let mut seen = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -999,7 +988,7 @@ async fn a_tenant_sees_only_its_own_part_of_the_paths_to_an_identity() {
     let world = World::new().await;
     let intruder = entry("x", "/umbrella/node", "/acme/node", &["unix:uid:2"]);
     create(&world.server, vec![intruder]).await;
-    let service = ClusterService::from(&world.server.context);
+    let service = world.server.services.cluster.clone();
     let explain = async |operator| {
         let id = "spiffe://example.org/acme/web".to_owned();
         let target = Some(cluster::explain_access_request::Target::SpiffeId(id));
@@ -1029,7 +1018,7 @@ async fn a_tenant_sees_only_its_own_part_of_the_paths_to_an_identity() {
 #[tokio::test(start_paused = true)]
 async fn a_command_that_an_older_format_would_misjudge_is_not_proposed() {
     let server = TestServer::new().await;
-    let format = crate::state::FORMAT_GUARDS - 1;
+    let format = mintmark_state::FORMAT_GUARDS - 1;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });
     server.apply(raise).await;
     enable(&server).await;
@@ -1044,8 +1033,10 @@ async fn a_command_that_an_older_format_would_misjudge_is_not_proposed() {
     let assign = async |path| {
         let entries = vec![entry("own", "/spire-exchange/box", path, &["unix:uid:1"])];
         let body = command::Body::CreateEntries(CreateEntries { entries });
-        let guard = &server.context.guard;
-        guard.propose(operator_actor(ACME), body, None).await
+        let guard = &server.guard;
+        guard
+            .propose(proposer(operator_actor(ACME)), body, None)
+            .await
     };
     let refused = Status::from(assign("/spire-exchange/7").await.unwrap_err());
     assert!(refused.message().contains("MM-1219"), "{refused}");

@@ -4,7 +4,7 @@ use mintmark_proto::spire::localauthority::local_authority_server::LocalAuthorit
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 async fn state(service: &LocalAuthorityService) -> wire::GetX509AuthorityStateResponse {
     let asked = local_request(wire::GetX509AuthorityStateRequest {});
@@ -20,7 +20,7 @@ fn id(authority: Option<wire::AuthorityState>) -> String {
 #[tokio::test(start_paused = true)]
 async fn an_authority_is_prepared_activated_tainted_and_revoked() {
     let server = Box::pin(TestServer::issuing(false)).await;
-    let service = LocalAuthorityService::from(&server.context);
+    let service = server.services.local_authority.clone();
     let first = id(state(&service).await.active);
 
     let prepare =
@@ -59,7 +59,7 @@ async fn an_authority_is_prepared_activated_tainted_and_revoked() {
     assert_eq!(revoke(&first).await.unwrap_err(), Code::FailedPrecondition);
     taint(&first).await.unwrap();
     revoke(&first).await.unwrap();
-    let bundle = server.context.consensus.read(|state| state.trust_bundle());
+    let bundle = server.consensus.read(|state| state.trust_bundle());
     assert_eq!(bundle.unwrap().x509.len(), 1);
 }
 
@@ -67,7 +67,7 @@ async fn an_authority_is_prepared_activated_tainted_and_revoked() {
 #[tokio::test(start_paused = true)]
 async fn a_jwt_key_is_prepared_activated_tainted_and_revoked() {
     let server = Box::pin(TestServer::issuing(false)).await;
-    let service = LocalAuthorityService::from(&server.context);
+    let service = server.services.local_authority.clone();
     let keys = async || {
         let asked = local_request(wire::GetJwtAuthorityStateRequest {});
         let keys = service.get_jwt_authority_state(asked).await;
@@ -100,7 +100,7 @@ async fn a_jwt_key_is_prepared_activated_tainted_and_revoked() {
     let authority_id = first.clone();
     let asked = local_request(wire::RevokeJwtAuthorityRequest { authority_id });
     service.revoke_jwt_authority(asked).await.unwrap();
-    let bundle = server.context.consensus.read(|state| state.trust_bundle());
+    let bundle = server.consensus.read(|state| state.trust_bundle());
     assert_eq!(bundle.unwrap().jwt.len(), 1);
     assert_eq!(state(&service).await, certificates);
 }
@@ -108,7 +108,7 @@ async fn a_jwt_key_is_prepared_activated_tainted_and_revoked() {
 #[tokio::test(start_paused = true)]
 async fn who_is_nobody_sees_no_authority_and_without_one_above_none_is_withdrawn() {
     let server = Box::pin(TestServer::issuing(false)).await;
-    let service = LocalAuthorityService::from(&server.context);
+    let service = server.services.local_authority.clone();
     let asked = anonymous_request(wire::GetJwtAuthorityStateRequest {});
     let refused = service.get_jwt_authority_state(asked).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);

@@ -7,13 +7,13 @@
 //! This only happens after a restore, and only for a statement about a different log that is signed by this cluster's
 //! trust-domain key.
 
+use mintmark_access::proposer::Proposer;
 use mintmark_proto::mintmark::agent::v1 as wire;
-use mintmark_proto::mintmark::raft::v1::{Actor, BeginEpoch, command};
+use mintmark_proto::mintmark::raft::v1::{BeginEpoch, command};
+use mintmark_state::State;
 
 use super::MintmarkAgentService;
-use crate::api::cluster::backup::create_next_log_key;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 /// Returns the public key of the audit log, which is unique to an epoch.
 fn own_log(state: &State) -> String {
@@ -59,23 +59,23 @@ impl MintmarkAgentService {
     }
 
     async fn begin_next_epoch(&self) -> Result<u64, ApiError> {
-        let rebirth = self
+        let epoch_start = self
             .guard
             .consensus
             .read(|state| state.epoch_start().cloned());
-        let rebirth = rebirth.unwrap_or_default();
-        let (log_key, log_key_record, epoch) = create_next_log_key(&self.guard, &self.keyring)?;
+        let epoch_start = epoch_start.unwrap_or_default();
+        let (log_key, log_key_record, epoch) = self.log_key.generate_for_next_epoch()?;
         let body = BeginEpoch {
             epoch,
             ground: "restored".to_owned(),
-            known_until_ms: rebirth.known_until_ms,
+            known_until_ms: epoch_start.known_until_ms,
             log_key: Some(log_key),
             log_key_record: Some(log_key_record),
-            denied_agents: rebirth.denied_agents,
-            revoked_authorities: rebirth.denied_authorities,
+            denied_agents: epoch_start.denied_agents,
+            revoked_authorities: epoch_start.denied_authorities,
             ..BeginEpoch::default()
         };
-        let by_server = Actor::server(self.guard.consensus.node_id());
+        let by_server = Proposer::server(self.guard.consensus.node_id());
         let body = command::Body::BeginEpoch(body);
         self.guard.propose(by_server, body, None).await?;
         Ok(epoch)

@@ -7,9 +7,12 @@
 use std::time::Duration;
 
 use async_stream::try_stream;
+use mintmark_access::{AccessDenied, AgentCaller, AgentDenial, Caller};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::agent::v1 as wire;
 use mintmark_proto::mintmark::agent::v1::server_message::Body;
+use mintmark_signer::issuance::batch::LoadShedder as _;
+use mintmark_state::State;
 use tokio_stream::{Stream, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -22,11 +25,9 @@ use crate::fanout::update::{
     AgentSyncState, AgentUpdate, ResumePoint, position_from_wire, position_to_wire,
 };
 use crate::fanout::{PushStreams, STALENESS_CHECK_INTERVAL, StreamSubscription, is_stale};
-use crate::policy::{AccessDenied, AgentCaller, AgentDenial, Caller};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
-use crate::state::State;
 
 pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;

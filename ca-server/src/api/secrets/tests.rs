@@ -2,20 +2,20 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, actor};
+use mintmark_proto::mintmark::raft::v1::{Actor, CreateEntries, RaiseFormat, actor};
 use mintmark_proto::mintmark::secrets::v1::secrets_server::Secrets as _;
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
+use mintmark_state::FORMAT_NEWEST;
 use prost::Message as _;
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
-use crate::state::FORMAT_NEWEST;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request, proposer};
 
 const VALUE: &[u8] = b"hunter2-hunter2";
 
 /// A server with the secret `db`, and an agent with the entry `web`, which does not have it yet.
-async fn server() -> (TestServer, SecretsService, Actor) {
+async fn server() -> (TestServer, SecretsService, Proposer) {
     let server = TestServer::issuing(false).await;
     let format = FORMAT_NEWEST;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });
@@ -35,7 +35,7 @@ async fn server() -> (TestServer, SecretsService, Actor) {
     server
         .apply(command::Body::CreateEntries(CreateEntries { entries }))
         .await;
-    let service = SecretsService::from(&server.context);
+    let service = server.services.secrets.clone();
     let created = service.create_secret(local_request(create(VALUE))).await;
     let secret = created.unwrap().into_inner().secret.unwrap();
     assert_eq!((secret.version, &*secret.scope), (1, "/"));
@@ -44,7 +44,7 @@ async fn server() -> (TestServer, SecretsService, Actor) {
         spiffe_id: agent.to_string(),
         ..Actor::default()
     };
-    (server, service, agent)
+    (server, service, proposer(agent))
 }
 
 fn create(value: &[u8]) -> wire::CreateSecretRequest {
@@ -60,7 +60,7 @@ fn web() -> [EntryId; 1] {
 }
 
 async fn actions(server: &TestServer) -> Vec<String> {
-    let consensus = &server.context.consensus;
+    let consensus = &server.consensus;
     let size = consensus.read(State::audit_size);
     let leaves = consensus.read_leaves(0..size, usize::MAX).await.unwrap();
     let leaves = leaves
@@ -133,7 +133,7 @@ async fn a_person_reads_a_value_at_the_private_socket_only() {
 #[tokio::test(start_paused = true)]
 async fn a_value_is_in_neither_state_nor_log_nor_errors() {
     let (server, service, _) = Box::pin(server()).await;
-    let consensus = &server.context.consensus;
+    let consensus = &server.consensus;
     let has_value = |bytes: &[u8]| bytes.windows(VALUE.len()).any(|part| part == VALUE);
     assert!(!has_value(&consensus.read(State::encode)));
     let size = consensus.read(State::audit_size);

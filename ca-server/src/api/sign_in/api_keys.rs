@@ -4,18 +4,18 @@
 
 use std::time::Duration;
 
-use mintmark_identity::api_key::{ApiKey, ApiKeySecret, HashedSecret, SECRET_LIFETIME_MAX};
+use mintmark_access::Permit;
+use mintmark_governance::api_key::{ApiKey, ApiKeySecret, HashedSecret, SECRET_LIFETIME_MAX};
+use mintmark_governance::operator::OperatorId;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::operator::OperatorId;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{CreateKey, RotateKey};
 use mintmark_proto::mintmark::raft::v1::{CreateApiKey, RevokeApiKey, RotateApiKey, command};
 use mintmark_proto::mintmark::signin::v1 as wire;
+use mintmark_state::{FORMAT_GUARDS, State};
 
-use crate::policy::Permit;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::{FORMAT_GUARDS, State};
 
 /// Generates a secret with the given lifetime.
 fn draw(
@@ -61,13 +61,13 @@ pub async fn create_api_key(
     request: &wire::CreateKeyRequest,
 ) -> Result<wire::CreateKeyResponse, ApiError> {
     let label = request.label.trim().to_owned();
-    let mut actor = permit.actor().clone();
+    let mut proposer = permit.proposer();
     if guard.consensus.read(State::format_version) >= FORMAT_GUARDS {
         let asked_for = Allowed::CreateKey(CreateKey {
             label: label.clone(),
             life_seconds: request.life_seconds,
         });
-        actor = guard.authorize_once(actor, asked_for).await?;
+        proposer = guard.authorize_once(proposer, asked_for).await?;
     }
     let id = OperatorId::draw(&*guard.host.entropy);
     let (secret, kept) = draw(guard, id, request.life_seconds)?;
@@ -78,7 +78,7 @@ pub async fn create_api_key(
     };
     let key = Some((&key).into());
     let body = command::Body::CreateApiKey(CreateApiKey { key });
-    guard.propose(actor, body, None).await?;
+    guard.propose(proposer, body, None).await?;
     Ok(answer(&secret, &kept))
 }
 
@@ -102,8 +102,8 @@ pub async fn rotate_api_key(
         asked_for.life_seconds = request.life_seconds;
         asked_for.overlap_seconds = request.overlap_seconds;
     }
-    let actor = guard
-        .authorize_once(permit.actor().clone(), Allowed::RotateKey(asked_for))
+    let proposer = guard
+        .authorize_once(permit.proposer(), Allowed::RotateKey(asked_for))
         .await?;
     let (secret, kept) = draw(guard, id, request.life_seconds)?;
     let overlap = Duration::from_secs(request.overlap_seconds);
@@ -113,7 +113,7 @@ pub async fn rotate_api_key(
         secret: Some((&kept).into()),
         old_until_ms: old_until.unix_millis(),
     });
-    guard.propose(actor, body, None).await?;
+    guard.propose(proposer, body, None).await?;
     Ok(answer(&secret, &kept))
 }
 
@@ -128,7 +128,7 @@ pub async fn revoke_api_key(
 ) -> Result<(), ApiError> {
     let id = id.to_owned();
     let body = command::Body::RevokeApiKey(RevokeApiKey { id });
-    guard.propose(permit.actor().clone(), body, None).await?;
+    guard.propose(permit.proposer(), body, None).await?;
     Ok(())
 }
 

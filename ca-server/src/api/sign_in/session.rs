@@ -3,21 +3,21 @@
 //! A session requires a [`VerifiedSignIn`], and its SVID is issued for the key that the credential is bound to. The
 //! state must accept the operator before the SVID is issued.
 
-use mintmark_identity::operator::{Operator, SESSION_LENGTH_MAX};
+use mintmark_access::{Caller, Permit};
+use mintmark_governance::operator::{Operator, SESSION_LENGTH_MAX};
 use mintmark_identity::selector::Selectors;
 use mintmark_proto::mintmark::raft::v1::{PutOperator, Refusal, command};
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_runtime::metrics::svids::SvidKind;
-use mintmark_vault::keyring::Keyring;
+use mintmark_signer::OperatorNames;
+use mintmark_signer::issuance::subject::SvidSubject;
+use mintmark_state::State;
 
 use super::operator_names::save_operator_name;
 use super::verifier::{VerifiedSignIn, find_operator_by_person, monotonic_sign_in_time};
-use crate::issuance::subject::SvidSubject;
 use crate::issuance::svid_requests::SvidRequestHandler;
-use crate::policy::{Caller, Permit};
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 /// Maximum number of selectors listed in a rejection, for the user to pass on to an admin.
 const SELECTORS_IN_ERROR_MAX: usize = 12;
@@ -28,7 +28,7 @@ const SELECTORS_IN_ERROR_MAX: usize = 12;
 /// If the state rejects the operator, or issuance fails.
 pub async fn start_session(
     guard: &RequestGuard,
-    keyring: &Keyring,
+    names: &OperatorNames,
     svid_requests: &SvidRequestHandler,
     caller: &Caller,
     permit: Permit,
@@ -49,7 +49,7 @@ pub async fn start_session(
     }
     admitted.map_err(|error| with_selectors(error, &operator.selectors))?;
     if let Some(name) = name {
-        save_operator_name(guard, keyring, &operator.id, &name).await;
+        save_operator_name(guard, names, &operator.id, &name).await;
     }
     let subject = SvidSubject::Operator {
         id: operator.id,

@@ -9,10 +9,12 @@
 use std::time::Duration;
 
 use base64::Engine as _;
+use mintmark_access::decide;
+use mintmark_access::permit::CallerRights;
+use mintmark_governance::grant::{Grant, GrantId};
+use mintmark_governance::id_token::nonce_for_key;
+use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::grant::{Grant, GrantId};
-use mintmark_identity::id_token::nonce_for_key;
-use mintmark_identity::role::OperatorRole;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{Serial, VerifiedCsr, VerifiedX509Svid};
 use mintmark_identity::validity::Validity;
@@ -28,11 +30,8 @@ use serde_json::{Value, json};
 use wire::sign_in_server::SignIn as _;
 
 use super::*;
-use crate::api::exchange::ExchangeService;
-use crate::api::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
 use crate::issuance::svid_requests::RequestedEntry;
-use crate::policy::decide;
-use crate::policy::permit::CallerRights;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request, request_with_chain};
 
 const PROVIDER: &str = "127.0.0.1:9000";
 const MINUTE: Duration = Duration::from_secs(60);
@@ -63,7 +62,7 @@ impl Place {
             first: Some((&first).into()),
         };
         fixture.apply(command::Body::EnableGovernance(enable)).await;
-        let provider = FakeIdentityProvider::start(&fixture.context.host, PROVIDER).await;
+        let provider = FakeIdentityProvider::start(&fixture.host, PROVIDER).await;
         let known = settings::Provider {
             issuer: provider.issuer.clone(),
             client_id: CLIENT_ID.to_owned(),
@@ -71,7 +70,7 @@ impl Place {
             second_factor_acr: Vec::new(),
             second_factor_amr: vec!["mfa".to_owned()],
         };
-        let consensus = &fixture.context.consensus;
+        let consensus = &fixture.consensus;
         let before = consensus.read(|state| state.settings().cloned()).unwrap();
         let change = ChangeSettings {
             settings: Some(settings::Settings {
@@ -81,7 +80,7 @@ impl Place {
             expected_revision: 0,
         };
         fixture.apply(command::Body::ChangeSettings(change)).await;
-        let service = SignInService::from(&fixture.context);
+        let service = fixture.services.sign_in.clone();
         Self {
             server: fixture,
             provider,
@@ -289,19 +288,19 @@ async fn a_person_lets_a_program_get_tokens_that_name_both() {
     let person = session.spiffe_id.clone();
 
     let act = async |on_behalf_of: &str| {
-        let permit = agent_permit(&agent, server.context.host.clock.now());
+        let permit = agent_permit(&agent, server.host.clock.now());
         let wanted = RequestedEntry {
             entry_id: "assistant",
             revision: None,
             on_behalf_of,
         };
-        let requests = &server.context.svid_requests;
+        let requests = &server.svid_requests;
         let audience = ["mail".to_owned()];
         let asked = requests.issue_jwt_by_entry(permit, wanted, &audience);
         asked.await.map(|signed| signed.token)
     };
     assert!(act(&person).await.is_err());
-    let service = ExchangeService::from(&server.context);
+    let service = server.services.exchange.clone();
     let asked = exchange::CreateDelegationRequest {
         program: program.to_owned(),
         audience: "mail".to_owned(),
@@ -346,7 +345,7 @@ async fn a_person_lets_a_program_get_tokens_that_name_both() {
 async fn what_is_wrong_with_a_token_keeps_its_bearer_out() {
     let place = Place::new().await;
     let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
-    let now = place.server.context.host.clock.now().unix_secs();
+    let now = place.server.host.clock.now().unix_secs();
     for (changes, says) in [
         (json!({ "exp": now - 100 }), "expired"),
         (json!({ "iat": now + 100 }), "clocks"),
@@ -475,14 +474,14 @@ async fn new_keys_of_the_provider_are_found_once_a_minute_at_most() {
     let key = KeyPair::generate().unwrap();
     place.sign_in(&key, json!({})).await.unwrap();
     pass(MINUTE).await;
-    place.provider.behaviour().signer = mintmark_identity::testing::TokenSigner::new("second");
+    place.provider.behaviour().signer = mintmark_governance::testing::TokenSigner::new("second");
     place.sign_in(&key, json!({})).await.unwrap();
     // A provider that lost its keys may call the new one by the name of the old one.
     pass(MINUTE).await;
-    place.provider.behaviour().signer = mintmark_identity::testing::TokenSigner::new("second");
+    place.provider.behaviour().signer = mintmark_governance::testing::TokenSigner::new("second");
     place.sign_in(&key, json!({})).await.unwrap();
     let asked = place.provider.behaviour().keys_asked;
-    let unknown = mintmark_identity::testing::TokenSigner::new("unknown").sign(&json!({}));
+    let unknown = mintmark_governance::testing::TokenSigner::new("unknown").sign(&json!({}));
     for _ in 0..20 {
         let nonce = place.nonce().await;
         refused(place.show(&key, nonce, unknown.clone()).await, "MM-1351");
@@ -540,7 +539,7 @@ async fn a_session_is_renewed_while_the_provider_agrees_for_twelve_hours_at_most
         "MM-1351",
     );
     assert!(said.contains("another person"), "{said}");
-    let now = place.server.context.host.clock.now().unix_secs();
+    let now = place.server.host.clock.now().unix_secs();
     refused(
         place
             .renew(&key, &session, json!({ "iat": now - 601 }))

@@ -8,16 +8,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_access::Caller;
 use mintmark_attestation::operator::nonce::SignInNonces;
 use mintmark_attestation::operator::provider::{OidcProvider, ProviderMetadata};
 use mintmark_attestation::operator::{SignInError, api_key, oidc};
-use mintmark_identity::api_key::ApiKeySecret;
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::id_token::{IdToken, nonce_for_key};
-use mintmark_identity::key_manager::spki_sha256;
-use mintmark_identity::operator::{
+use mintmark_governance::api_key::ApiKeySecret;
+use mintmark_governance::id_token::{IdToken, nonce_for_key};
+use mintmark_governance::operator::{
     Operator, OperatorId, SESSION_LENGTH_MAX, SILENT_SIGN_IN_SELECTOR,
 };
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::key_manager::spki_sha256;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::{
@@ -25,13 +26,11 @@ use mintmark_identity::svid::x509::{
 };
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState, Provider};
+use mintmark_state::State;
 use rustls_pki_types::CertificateDer;
 
-use crate::policy::Caller;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::server_context::ServerContext;
-use crate::state::State;
 
 /// Maximum length of an API key session, after which the key must be presented again.
 const API_KEY_SESSION_TTL: Duration = Duration::from_secs(3600);
@@ -60,17 +59,16 @@ pub struct SignInVerifier {
     nonces: Arc<SignInNonces>,
 }
 
-impl From<&ServerContext> for SignInVerifier {
-    fn from(context: &ServerContext) -> Self {
+impl SignInVerifier {
+    #[must_use]
+    pub fn new(guard: RequestGuard) -> Self {
         Self {
-            guard: context.guard.clone(),
-            provider: Arc::new(OidcProvider::new(&context.host)),
-            nonces: Arc::new(SignInNonces::new(&*context.host.entropy)),
+            provider: Arc::new(OidcProvider::new(&guard.host)),
+            nonces: Arc::new(SignInNonces::new(&*guard.host.entropy)),
+            guard,
         }
     }
-}
 
-impl SignInVerifier {
     /// Returns the identity provider's settings and its discovery metadata.
     ///
     /// # Errors

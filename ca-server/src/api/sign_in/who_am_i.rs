@@ -1,17 +1,16 @@
 //! The `WhoAmI` RPC.
 
-use mintmark_identity::permitted_scopes::ScopedRoles;
+use mintmark_access::{Caller, CallerIdentity, CallerRole};
+use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_proto::mintmark::signin::v1 as wire;
-use mintmark_vault::keyring::Keyring;
+use mintmark_signer::OperatorNames;
 
-use super::operator_names::operator_name;
-use crate::policy::{Caller, CallerIdentity, CallerRole};
 use crate::request::RequestGuard;
 
 /// Describes the caller's identity and roles.
 pub fn describe_caller(
     guard: &RequestGuard,
-    keyring: &Keyring,
+    names: &OperatorNames,
     caller: &Caller,
 ) -> wire::WhoAmIResponse {
     let (id, scoped_roles) = match caller.identity() {
@@ -54,7 +53,7 @@ pub fn describe_caller(
         answer.roles.insert(0, mark.to_owned());
     }
     if let Some(operator) = id.operator() {
-        answer.name = operator_name(guard, keyring, &operator).unwrap_or_default();
+        answer.name = names.get(&operator).unwrap_or_default();
     }
     answer
 }

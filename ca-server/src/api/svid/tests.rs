@@ -11,14 +11,14 @@ use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::svid::x509::{Usage, verify_x509_svid};
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::spire::svid::svid_server::Svid as _;
+use mintmark_state::State;
 use prost::Message as _;
 use rcgen::{CertificateParams, KeyPair, SanType};
 use rustls_pki_types::CertificateDer;
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
-use crate::state::State;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 fn csr(uris: &[&str]) -> Vec<u8> {
     let key = KeyPair::generate().unwrap();
@@ -29,7 +29,7 @@ fn csr(uris: &[&str]) -> Vec<u8> {
 }
 
 async fn last_leaf(server: &TestServer, action: &str) -> Leaf {
-    let consensus = &server.context.consensus;
+    let consensus = &server.consensus;
     let size = consensus.read(State::audit_size);
     let leaves = consensus.read_leaves(0..size, usize::MAX).await.unwrap();
     let mut leaves = leaves
@@ -45,7 +45,7 @@ async fn last_leaf(server: &TestServer, action: &str) -> Leaf {
 async fn a_minted_certificate_verifies_and_its_leaf_says_who_minted() {
     for hybrid in [false, true] {
         let fixture = TestServer::issuing(hybrid).await;
-        let service = SvidService::from(&fixture.context);
+        let service = fixture.services.svid.clone();
         let csr = csr(&["spiffe://example.org/web"]);
         let request = wire::MintX509svidRequest { csr, ttl: 600 };
         let svid = service
@@ -61,8 +61,8 @@ async fn a_minted_certificate_verifies_and_its_leaf_says_who_minted() {
             .map(|der| CertificateDer::from(der.as_slice()))
             .collect();
         let mut bundles = BundleSet::new();
-        bundles.insert(fixture.context.consensus.read(State::trust_bundle).unwrap());
-        let now = fixture.context.host.clock.now();
+        bundles.insert(fixture.consensus.read(State::trust_bundle).unwrap());
+        let now = fixture.host.clock.now();
         let verified = verify_x509_svid(&chain, &bundles, now, Usage::Server).unwrap();
         assert_eq!(verified.spiffe_id.as_str(), "spiffe://example.org/web");
         assert_eq!(verified.hybrid, hybrid);
@@ -81,8 +81,8 @@ async fn a_minted_certificate_verifies_and_its_leaf_says_who_minted() {
 #[tokio::test(start_paused = true)]
 async fn what_cannot_be_minted_is_refused_and_leaves_no_svid() {
     let fixture = TestServer::issuing(false).await;
-    let service = SvidService::from(&fixture.context);
-    let size = fixture.context.consensus.read(State::audit_size);
+    let service = fixture.services.svid.clone();
+    let size = fixture.consensus.read(State::audit_size);
     let requests = [
         csr(&[]),
         csr(&["spiffe://example.org/a", "spiffe://example.org/b"]),
@@ -114,14 +114,14 @@ async fn what_cannot_be_minted_is_refused_and_leaves_no_svid() {
         .await
         .unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert_eq!(fixture.context.consensus.read(State::audit_size), size);
+    assert_eq!(fixture.consensus.read(State::audit_size), size);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_minted_token_verifies_for_its_audience_only() {
     use mintmark_identity::svid::jwt::{Audience, verify_jwt_svid};
     let fixture = TestServer::issuing(false).await;
-    let service = SvidService::from(&fixture.context);
+    let service = fixture.services.svid.clone();
     let id = types::Spiffeid {
         trust_domain: "example.org".into(),
         path: "/web".into(),
@@ -136,8 +136,8 @@ async fn a_minted_token_verifies_for_its_audience_only() {
     };
     let svid = mint(&["db"]).await.unwrap().into_inner().svid.unwrap();
     let mut bundles = BundleSet::new();
-    bundles.insert(fixture.context.consensus.read(State::trust_bundle).unwrap());
-    let now = fixture.context.host.clock.now();
+    bundles.insert(fixture.consensus.read(State::trust_bundle).unwrap());
+    let now = fixture.host.clock.now();
     let verify = |audience: &str| {
         let audience = Audience::new([audience.to_owned()]).unwrap();
         verify_jwt_svid(&svid.token, &audience, &bundles, now, Duration::ZERO)
@@ -161,7 +161,7 @@ async fn a_minted_token_verifies_for_its_audience_only() {
 #[tokio::test(start_paused = true)]
 async fn while_the_clusters_time_is_ahead_nothing_is_issued_and_the_answer_says_how_long() {
     let fixture = TestServer::issuing(false).await;
-    let service = SvidService::from(&fixture.context);
+    let service = fixture.services.svid.clone();
     let mint = || {
         let csr = csr(&["spiffe://example.org/web"]);
         service.mint_x509svid(local_request(wire::MintX509svidRequest { csr, ttl: 600 }))
@@ -170,7 +170,7 @@ async fn while_the_clusters_time_is_ahead_nothing_is_issued_and_the_answer_says_
     fixture.clock.set_offset(60);
     fixture.join("t", &[]).await;
     fixture.clock.set_offset(0);
-    let size = fixture.context.consensus.read(State::audit_size);
+    let size = fixture.consensus.read(State::audit_size);
     let refused = mint().await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().starts_with("MM-1315"), "{refused}");
@@ -178,7 +178,7 @@ async fn while_the_clusters_time_is_ahead_nothing_is_issued_and_the_answer_says_
         refused.message().contains("59.") || refused.message().contains("60."),
         "{refused}"
     );
-    let now = fixture.context.consensus.read(State::audit_size);
+    let now = fixture.consensus.read(State::audit_size);
     assert_eq!(now, size, "the log is not filled with denials");
     tokio::time::advance(Duration::from_secs(56)).await;
     mint().await.unwrap();
@@ -186,7 +186,7 @@ async fn while_the_clusters_time_is_ahead_nothing_is_issued_and_the_answer_says_
 
 #[tokio::test(start_paused = true)]
 async fn nested_servers_get_no_authority_and_are_told_so() {
-    let service = SvidService::from(&TestServer::new().await.context);
+    let service = TestServer::new().await.services.svid.clone();
     let request = local_request(wire::NewDownstreamX509caRequest::default());
     let refused = service.new_downstream_x509ca(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unimplemented);

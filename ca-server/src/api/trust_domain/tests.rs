@@ -1,22 +1,22 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+use mintmark_federation::testing::{FakeAuthority, PARTNER_TRUST_DOMAIN};
+use mintmark_proto::code;
 use mintmark_proto::mintmark::raft::v1::{RaiseFormat, command};
 use mintmark_proto::spire::trustdomain::trust_domain_server::TrustDomain as _;
 use mintmark_proto::spire::types::federation_relationship::BundleEndpointProfile;
+use mintmark_state::FORMAT_NEWEST;
 use tonic::Code;
 
 use super::*;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
-use crate::code;
-use crate::federation::fake_endpoint::{FakeAuthority, PARTNER_TRUST_DOMAIN};
-use crate::state::FORMAT_NEWEST;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 async fn service() -> TrustDomainService {
     let server = TestServer::new().await;
     let format = FORMAT_NEWEST;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });
     server.apply(raise).await;
-    TrustDomainService::from(&server.context)
+    server.services.trust_domain.clone()
 }
 
 fn relationship(domain: &str, url: &str) -> types::FederationRelationship {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use mintmark_proto::mintmark::raft::v1::{RaiseFormat, RemoveServer, actor};
+use mintmark_proto::mintmark::raft::v1::{Actor, RaiseFormat, RemoveServer, actor};
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
 use mintmark_runtime::kubernetes::KubernetesAccess;
 use mintmark_runtime::testing::{FakeKubernetesApi, MemoryHost};
@@ -13,7 +13,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA25
 use serde_json::{Value, json};
 
 use super::*;
-use crate::api::fixture::{START_TIME, TestServer};
+use crate::tests::fixture::{START_TIME, TestServer, proposer};
 
 /// A server in a namespace whose StatefulSet has three pods.
 struct PodCluster {
@@ -38,7 +38,7 @@ async fn review(Json(asked): Json<Value>) -> Json<Value> {
 impl PodCluster {
     async fn new() -> Self {
         let server = Box::pin(TestServer::issuing(false)).await;
-        let format = FORMAT_WITHDRAWALS;
+        let format = FORMAT_RELEASE_0_3;
         let raise = command::Body::RaiseFormat(RaiseFormat { format });
         server.apply(raise).await;
         let owner = json!({"kind": "StatefulSet", "uid": "s", "controller": true});
@@ -72,7 +72,7 @@ impl PodCluster {
 
     /// A new server asks to join as `name`, with the token of `pod`. Each has a `number` of its own.
     async fn join(&self, number: u8, name: &str, pod: &str) -> Result<u64, String> {
-        let context = &self.server.context;
+        let context = &self.server;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
@@ -85,12 +85,12 @@ impl PodCluster {
             peer_address: format!("{name}:8082"),
             api_address: format!("{name}:8081"),
             // Any will do, as long as it is one.
-            vault_public_key: context.keyring.vault().public_key().as_bytes().to_vec(),
+            vault_public_key: context.vault.public_key().as_bytes().to_vec(),
             format: u32::MAX,
         };
         let caller = Caller::anonymous("a pod".to_owned());
         let (guard, pods) = (&context.guard, Some(&self.pods));
-        let joined = admit_server(guard, &context.keyring, pods, &caller, request).await;
+        let joined = admit_server(guard, &context.signer.admission, pods, &caller, request).await;
         joined
             .map(|joined| joined.node_id)
             .map_err(|error| error.to_string())
@@ -100,7 +100,7 @@ impl PodCluster {
 #[tokio::test(start_paused = true)]
 async fn a_pod_joins_under_its_own_name_only_and_not_while_the_server_of_that_name_runs() {
     let cluster = PodCluster::new().await;
-    let consensus = &cluster.server.context.consensus;
+    let consensus = &cluster.server.consensus;
     let own = consensus.node_id();
     let joined = cluster.join(11, "ca-server-1", "ca-server-1").await;
     let name = |state: &State, id: u64| state.server(id).unwrap().name.clone();
@@ -129,13 +129,13 @@ async fn a_pod_joins_under_its_own_name_only_and_not_while_the_server_of_that_na
 #[tokio::test(start_paused = true)]
 async fn no_token_carries_the_pin_of_a_key_that_is_about_to_be_replaced() {
     let cluster = PodCluster::new().await;
-    let guard = &cluster.server.context.guard;
+    let guard = &cluster.server.guard;
     let request = wire::CreateServerTokenRequest::default();
     let admin = Actor {
         kind: actor::Kind::Local.into(),
         ..Actor::default()
     };
-    let create = || create_server_token(guard, admin.clone(), &request);
+    let create = || create_server_token(guard, proposer(admin.clone()), &request);
     create().await.unwrap();
 
     let node_id = cluster

@@ -7,14 +7,16 @@
 
 mod lines;
 
-use mintmark_identity::id_token::ProviderKeys;
+use mintmark_governance::id_token::ProviderKeys;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::cluster::v1 as cluster_wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
+use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
+use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    ActivateAuthority, CommandResult, CreateEntries, Intent, IssueBatch, RemoveServer,
-    activate_authority::Ground, actor, command::Body, intent,
+    ActivateAuthority, CommandResult, CreateEntries, Intent, IssueBatch, RemoveServer, actor,
+    intent,
 };
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, Entry, Selector};
 use mintmark_proto::spire::svid::MintJwtsvidRequest;
@@ -23,10 +25,8 @@ use mintmark_proto::spire::types::Spiffeid;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
-use crate::api::cluster::ClusterService;
-use crate::api::fixture::{TestServer, local_request};
-use crate::api::svid::SvidService;
 use crate::request::check_accepted;
+use crate::tests::fixture::{TestServer, local_request};
 
 /// What a caller is told of a command that the state refuses as a whole.
 fn told(result: &CommandResult) -> (Code, GrpcCode, String) {
@@ -49,7 +49,7 @@ async fn what_the_state_refuses_as_a_whole_has_its_code() {
     assert_eq!((code, grpc), (code::CONFLICT, GrpcCode::FailedPrecondition));
     assert!(text.starts_with("MM-1206: the last server"), "{text}");
 
-    let intents = vec![Intent::default(); crate::state::INTENT_BATCH_MAX + 1];
+    let intents = vec![Intent::default(); mintmark_state::INTENT_BATCH_MAX + 1];
     let many = Body::IssueBatch(IssueBatch { intents });
     let refused = fixture.propose(actor::Kind::Local, many).await;
     let (code, grpc, text) = told(&refused);
@@ -123,7 +123,7 @@ async fn a_server_without_authorities_says_so() {
         audience: vec!["a".into()],
         ttl: 0,
     };
-    let service = SvidService::from(&fixture.context);
+    let service = fixture.services.svid.clone();
     let status = service
         .mint_jwtsvid(local_request(request))
         .await
@@ -134,7 +134,7 @@ async fn a_server_without_authorities_says_so() {
 
 /// Accepts an attested agent's first SVID. Agents without one are not waited for.
 async fn give_svid(server: &TestServer, agent: &SpiffeId) {
-    let authority = server.context.consensus.read(|state| {
+    let authority = server.consensus.read(|state| {
         let active = state.active_authority(AuthorityKind::X509);
         active.unwrap().id.clone()
     });
@@ -142,7 +142,7 @@ async fn give_svid(server: &TestServer, agent: &SpiffeId) {
         agent_id: agent.to_string(),
         presented_serial: Vec::new(),
     };
-    let now = server.context.host.clock.now();
+    let now = server.host.clock.now();
     let validity = Validity::issued_at(now, Duration::from_secs(1_800));
     let intent = Intent {
         kind: intent::Kind::X509.into(),
@@ -169,7 +169,7 @@ async fn a_second_authority_on_its_way_is_refused_and_so_is_one_that_nobody_ackn
     // It never acknowledges, so the next authority waits for it.
     let silent = fixture.join("silent", &[]).await;
     give_svid(&fixture, &silent).await;
-    let service = ClusterService::from(&fixture.context);
+    let service = fixture.services.cluster.clone();
     let prepare = || {
         let kind = AuthorityKind::X509.into();
         service.prepare_authority(local_request(cluster_wire::PrepareAuthorityRequest {
@@ -182,9 +182,9 @@ async fn a_second_authority_on_its_way_is_refused_and_so_is_one_that_nobody_ackn
     assert!(status.message().starts_with("MM-1313"), "{status:?}");
 
     let published = async {
-        let mut applied = fixture.context.consensus.watch_position();
+        let mut applied = fixture.consensus.watch_position();
         let is_published = || {
-            fixture.context.consensus.read(|state| {
+            fixture.consensus.read(|state| {
                 let authority = state.authority(&prepared);
                 authority.is_some_and(|one| one.published_at_ms > 0)
             })
@@ -216,5 +216,39 @@ fn what_lacks_a_role_or_a_sign_in_has_a_code_of_its_own() {
         (Refusal::LastAdmin, "MM-1344"),
     ] {
         assert_eq!(refusal_codes(refusal).0.to_string(), code);
+    }
+}
+
+#[test]
+fn failures_after_an_intent_was_prepared_keep_their_codes() {
+    let codes = |error: IssueError| ApiError::from(error).error_and_grpc_codes();
+    let retry_after = Duration::from_secs(1);
+    let shed = || IssueError::from(CommitError::Overloaded(Overloaded { retry_after }));
+    assert!(matches!(ApiError::from(shed()), ApiError::Overloaded(_)));
+    assert_eq!(
+        codes(shed()),
+        (code::OVERLOADED, GrpcCode::ResourceExhausted)
+    );
+    let refused = CommitError::Refused {
+        kind: Refusal::Clock,
+        detail: String::new(),
+    };
+    assert_eq!(
+        codes(refused.into()),
+        (code::CLOCK_SKEW, GrpcCode::Unavailable)
+    );
+    for (error, expected) in [
+        (ReleaseError::NoRecentQuorumContact(None), code::STALE),
+        (
+            ReleaseError::AcceptedIntentTooOld(Duration::ZERO),
+            code::TOO_LATE,
+        ),
+        (
+            ReleaseError::DeniedAfterCommit("banned"),
+            code::DENIED_MEANWHILE,
+        ),
+        (ReleaseError::SelfCheck(String::new()), code::SELF_CHECK),
+    ] {
+        assert_eq!(codes(IssueError::Release(error)).0, expected);
     }
 }

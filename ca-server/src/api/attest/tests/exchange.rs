@@ -13,7 +13,8 @@ use mintmark_proto::mintmark::raft::v1::BanAgent;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::agent_server::{Agent as _, AgentServer};
 use mintmark_proto::spire::agent::attest_agent_request::Step;
-use mintmark_proto::spire::agent::attest_agent_response::{self, Result as Attested};
+use mintmark_proto::spire::agent::attest_agent_response;
+use mintmark_proto::spire::agent::attest_agent_response::Result as Attested;
 use mintmark_proto::spire::types::PermissionDeniedDetails;
 use mintmark_proto::spire::types::permission_denied_details::Reason;
 use mintmark_runtime::drain::{DrainTrigger, drain};
@@ -27,7 +28,7 @@ use tonic::transport::Channel;
 
 use super::super::*;
 use super::csr;
-use crate::api::fixture::{TestServer, request_with_chain};
+use crate::tests::fixture::{TestServer, request_with_chain};
 
 /// A server that knows the key of one node.
 struct Bed {
@@ -79,9 +80,9 @@ impl Bed {
         let attestors: Vec<Box<dyn NodeAttestor>> = vec![Box::new(attestor), Box::new(Curious)];
         let service = AgentService {
             attestors: attestors.into(),
-            ..AgentService::from(&fixture.context)
+            ..fixture.services.agent.clone()
         };
-        let (host, tasks) = (&fixture.context.host, fixture.context.tasks.clone());
+        let (host, tasks) = (&fixture.host, fixture.serving.clone());
         let address = "127.0.0.1:8081".parse().unwrap();
         let listener = host.network.listen(&address).await.unwrap();
         let routes = Routes::new(AgentServer::new(service.clone()));
@@ -212,7 +213,7 @@ async fn an_agent_that_can_attest_again_has_to() {
 
     // Ours may go on for a while when nobody can confirm what they show.
     let agent = SpiffeId::parse("spiffe://example.org/spire/agent/known_key/web-1").unwrap();
-    let gate = &bed.server.context.guard;
+    let gate = &bed.server.guard;
     gate.check_may_renew_without_attesting(&agent, DEFAULT_MAX_TIME_WITHOUT_REATTESTATION)
         .unwrap();
     let hours = i64::try_from(DEFAULT_MAX_TIME_WITHOUT_REATTESTATION.as_secs()).unwrap();

@@ -7,15 +7,13 @@ use mintmark_proto::mintmark::exchange::v1::ExchangeTokenRequest;
 use mintmark_proto::mintmark::exchange::v1::exchange_server::Exchange as _;
 use mintmark_proto::mintmark::raft::v1::RaiseFormat;
 use mintmark_proto::urgency::{URGENCY_HEADER, Urgency};
+use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use prost::{Message as _, Name as _};
 
 use super::*;
-use crate::api::exchange::ExchangeService;
-use crate::api::mintmark_agent::MintmarkAgentService;
-use crate::issuance::limits::RequestLimit;
-use crate::state::{FORMAT_WITHDRAWALS, State};
+use crate::request_limits::RequestLimit;
 
-async fn saturate(context: &ServerContext) -> Vec<WorkSlot> {
+async fn saturate(context: &TestServer) -> Vec<WorkSlot> {
     let other = SpiffeId::parse("spiffe://example.org/spire/agent/other").unwrap();
     let admission = &context.guard.admission;
     let slot = || admission.admit_workload_svids(&other, Urgency::Normal, 500);
@@ -49,15 +47,18 @@ fn x509_request(csr: Vec<u8>) -> own::IssueX509Request {
 #[tokio::test(start_paused = true)]
 async fn every_issuing_path_sheds_before_it_parses_a_csr_and_logs_nothing() {
     let fixture = TestServer::issuing(false).await;
-    let (parts, key) = (&fixture.context, KeyPair::generate().unwrap());
+    let (parts, key) = (&fixture, KeyPair::generate().unwrap());
     let (joined_by, chain) = agent_with_an_entry(&fixture, &key).await;
     let unused = token(parts).await;
-    let format = FORMAT_WITHDRAWALS;
+    let format = FORMAT_RELEASE_0_3;
     let raise = command::Body::RaiseFormat(RaiseFormat { format });
     fixture.apply(raise).await;
     let agent_id = format!("spiffe://example.org/spire/agent/join_token/{joined_by}");
-    let (ours, spire) = (MintmarkAgentService::from(parts), AgentService::from(parts));
-    let (svids, exchange) = (SvidService::from(parts), ExchangeService::from(parts));
+    let (ours, spire) = (
+        parts.services.mintmark_agent.clone(),
+        parts.services.agent.clone(),
+    );
+    let (svids, exchange) = (parts.services.svid.clone(), parts.services.exchange.clone());
     tokio::time::sleep(Duration::from_secs(60)).await;
     let events = parts.consensus.read(State::audit_size);
     let slots = saturate(parts).await;
@@ -122,7 +123,7 @@ async fn every_issuing_path_sheds_before_it_parses_a_csr_and_logs_nothing() {
 #[tokio::test(start_paused = true)]
 async fn operators_are_not_shed() {
     let fixture = TestServer::issuing(false).await;
-    let parts = &fixture.context;
+    let parts = &fixture;
     let (token, _) = agent_with_an_entry(&fixture, &KeyPair::generate().unwrap()).await;
     let _slots = saturate(parts).await;
     let id = |path: String| {
@@ -134,18 +135,24 @@ async fn operators_are_not_shed() {
         audience: vec!["db".to_owned()],
         ttl: 0,
     });
-    SvidService::from(parts).mint_jwtsvid(mint).await.unwrap();
+    parts
+        .services
+        .svid
+        .clone()
+        .mint_jwtsvid(mint)
+        .await
+        .unwrap();
     let id = id(format!("/spire/agent/join_token/{token}"));
     let ban = local_request(wire::BanAgentRequest { id });
-    AgentService::from(parts).ban_agent(ban).await.unwrap();
+    parts.services.agent.clone().ban_agent(ban).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_expiring_renewal_overtakes_earlier_requests() {
     let fixture = TestServer::issuing(false).await;
-    let (parts, key) = (&fixture.context, KeyPair::generate().unwrap());
+    let (parts, key) = (&fixture, KeyPair::generate().unwrap());
     let (_, chain) = agent_with_an_entry(&fixture, &key).await;
-    let (service, mut slots) = (MintmarkAgentService::from(parts), saturate(parts).await);
+    let (service, mut slots) = (parts.services.mintmark_agent.clone(), saturate(parts).await);
     let leaf_index = async |urgency: Option<Urgency>| {
         let mut request = request_with_chain(x509_request(csr(&key)), &chain);
         if let Some(urgency) = urgency {
@@ -183,7 +190,7 @@ async fn an_expiring_renewal_overtakes_earlier_requests() {
 #[tokio::test(start_paused = true)]
 async fn one_address_gets_statements_for_a_whole_fleet() {
     let fixture = TestServer::issuing(false).await;
-    let guard = &fixture.context.guard;
+    let guard = &fixture.guard;
     let caller = Caller::anonymous("192.0.2.1".to_owned());
     let mut admitted = 0;
     while guard.admit_statement(&caller).await.is_ok() {

@@ -8,15 +8,13 @@ use mintmark_proto::mintmark::agent::v1::ResumeRequest;
 use mintmark_proto::mintmark::cluster::v1::ConfirmRestoreRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_server::Cluster as _;
 use mintmark_proto::mintmark::raft::v1::{EvictAgent, HoldIssuing, PruneExpired, RaiseFormat};
+use mintmark_state::{FORMAT_NEWEST, State};
 use rcgen::KeyPair;
 
 use super::super::*;
 use super::{attest_with, csr, token};
-use crate::api::cluster::ClusterService;
-use crate::api::fixture::{TestServer, anonymous_request, local_request};
-use crate::api::mintmark_agent::MintmarkAgentService;
-use crate::api::resume::resume_proof_message;
-use crate::state::{FORMAT_NEWEST, State};
+use crate::api::mintmark_agent::resume::resume_proof_message;
+use crate::tests::fixture::{TestServer, anonymous_request, local_request};
 
 const SESSION: [u8; 32] = [1; 32];
 const TWO_HOURS: Duration = Duration::from_secs(2 * 3_600);
@@ -30,8 +28,8 @@ struct Machine {
 
 impl Machine {
     async fn join(server: &TestServer) -> Self {
-        let (key, token) = (KeyPair::generate().unwrap(), token(&server.context).await);
-        let chain = attest_with(&server.context, &token, &key).await.unwrap();
+        let (key, token) = (KeyPair::generate().unwrap(), token(server).await);
+        let chain = attest_with(server, &token, &key).await.unwrap();
         let agent = format!("spiffe://example.org/spire/agent/join_token/{token}");
         let agent = SpiffeId::parse(&agent).unwrap();
         Self { key, agent, chain }
@@ -39,13 +37,13 @@ impl Machine {
 
     /// Switches it on again; the code of the refusal if there is one.
     async fn comes_back(&self, server: &TestServer) -> Result<(), String> {
-        let service = MintmarkAgentService::from(&server.context);
+        let service = server.services.mintmark_agent.clone();
         let permitted = service
             .guard
             .authorize(&anonymous_request(()), Action::Resume)
             .await;
         let (caller, permit) = permitted.unwrap();
-        let host = &server.context.host;
+        let host = &server.host;
         let nonce = service.nonces.issue(self.agent.clone(), SESSION, host);
         let csr = csr(&KeyPair::generate().unwrap());
         let key = SigningKey::from_any_pkcs8(&self.key.serialize_der()).unwrap();
@@ -87,7 +85,6 @@ async fn an_evicted_agent_returns_neither_before_nor_after_a_restore_and_stops_n
     assert_eq!(refused, Err("MM-1105".to_owned()));
     let is_held = || {
         fixture
-            .context
             .consensus
             .read(|state| state.issuance_hold().is_some())
     };
@@ -95,7 +92,7 @@ async fn an_evicted_agent_returns_neither_before_nor_after_a_restore_and_stops_n
     other.comes_back(&fixture).await.unwrap();
 
     // An SVID that was really lost holds issuing, and the operator confirms the restore.
-    let now = fixture.context.host.clock.now().unix_millis();
+    let now = fixture.host.clock.now().unix_millis();
     let proof = HoldIssuing {
         agent_id: "spiffe://example.org/spire/agent/test/lost".into(),
         serial: vec![0x44; 16],
@@ -104,12 +101,15 @@ async fn an_evicted_agent_returns_neither_before_nor_after_a_restore_and_stops_n
     };
     fixture.apply(command::Body::HoldIssuing(proof)).await;
     assert_eq!(evicted.comes_back(&fixture).await, refused);
-    ClusterService::from(&fixture.context)
+    fixture
+        .services
+        .cluster
+        .clone()
         .confirm_restore(local_request(ConfirmRestoreRequest::default()))
         .await
         .unwrap();
     assert_eq!(evicted.comes_back(&fixture).await, refused);
     let record = |state: &State| state.agent_record(&evicted.agent).cloned();
-    assert_eq!(fixture.context.consensus.read(record), None);
+    assert_eq!(fixture.consensus.read(record), None);
     assert!(!is_held());
 }

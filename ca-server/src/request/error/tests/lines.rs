@@ -10,7 +10,7 @@ use mintmark_runtime::testing::CapturedLog;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::api::fixture::{anonymous_request, request_with_chain};
+use crate::tests::fixture::{anonymous_request, request_with_chain};
 
 /// The lines that so many requests cause which are refused with this error and name themselves.
 async fn lines(connection: &ConnectionInfo, count: usize, error: fn() -> ApiError) -> Vec<String> {

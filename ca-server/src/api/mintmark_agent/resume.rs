@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use mintmark_access::{Caller, Permit};
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::key_manager::verify_signature;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -17,15 +18,14 @@ use mintmark_proto::mintmark::raft::v1::{RecordResume, Refusal, command};
 use mintmark_runtime::boot_instant::BootInstant;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::metrics::svids::SvidKind;
+use mintmark_signer::issuance::release::SignedX509;
+use mintmark_state::State;
 use sha2::{Digest, Sha256};
 
-use super::mintmark_agent::MintmarkAgentService;
-use crate::issuance::release::SignedX509;
-use crate::policy::{Caller, Permit};
+use super::MintmarkAgentService;
 use crate::request::audit_subject_if_agent_known;
 use crate::request::error::ApiError;
 use crate::request::unrecorded_agent_svid::UnrecordedAgentSvid;
-use crate::state::State;
 
 /// Domain separator for the proof's signature.
 pub const RESUME_SIGNATURE_CONTEXT: &[u8] = b"mintmark-resume-v1\0";
@@ -116,7 +116,7 @@ impl MintmarkAgentService {
     ///
     /// # Errors
     /// Fails without changing anything if a check fails.
-    pub(super) async fn resume_agent(
+    pub(in crate::api) async fn resume_agent(
         &self,
         caller: &Caller,
         permit: Permit,

@@ -1,7 +1,7 @@
-//! The parts of one server in memory, for tests.
+//! One server in memory.
 //!
-//! Consensus is real, with one member. [`Fixture::new`] signs nothing, because no key is sealed for it;
-//! [`Fixture::issuing`] has real keys, and its rotation job makes real authorities.
+//! Consensus is real, with one member. [`TestServer::new`] signs nothing, because no key is sealed for it;
+//! [`TestServer::issuing`] has real keys, and its rotation job creates real authorities.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -9,16 +9,20 @@
     reason = "tests"
 )]
 
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use mintmark_access::proposer::{ApprovalHeaders, Proposer};
+use mintmark_access::site_policy::PolicyEvaluator;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_audit::AuditLog;
 use mintmark_audit::committed::CommittedLog;
 use mintmark_consensus::testing::NoPeers;
 use mintmark_consensus::{ClusterId, Consensus, RaftConfig};
+use mintmark_federation::settings::FetchSettings;
 use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -27,7 +31,7 @@ use mintmark_proto::mintmark::raft::v1::{
 };
 use mintmark_proto::mintmark::state::v1::{
     AuthorityKind, JoinToken, LogKey, PqMode, Selector, Server, Settings,
-    TrustDomainKey as KeyRecord, WrappedDataKey,
+    TrustDomainKey as KeyRecord,
 };
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::MODE_DIRECTORY;
@@ -35,22 +39,18 @@ use mintmark_runtime::grpc::{ConnectionCache, ConnectionInfo};
 use mintmark_runtime::network::ConnectionPeer;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::testing::{ElapsedClock, MemoryHost, MemoryProcess};
+use mintmark_signer::authority::upstream::UpstreamSetting;
+use mintmark_signer::kek::KekSource;
+use mintmark_signer::{Vault, generate_cluster_keys};
 use mintmark_tlog::note::NoteSigner;
-use mintmark_vault::kek::KekSource;
-use mintmark_vault::seal::SealKey;
-use mintmark_vault::trust_domain_key::{TRUST_DOMAIN_KEY_RECORD, TrustDomainKey};
-use mintmark_vault::wrap::WrapContext;
-use mintmark_vault::{Vault, seal_record};
 use rustls_pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 use tonic::Request;
 
-use crate::authority::statement::trust_domain_pin;
-use crate::authority::upstream::UpstreamSetting;
+use crate::api::routes::Services;
+use crate::app::components::{Components, ServerResources, ServiceSettings};
+use crate::app::identity_files::PeerKey;
 use crate::config::checked::SignInSettings;
-use crate::federation::settings::FetchSettings;
-use crate::server_context::{ServerContext, ServerResources};
-use crate::site_policy::PolicyEvaluator;
 
 /// 2026-11-24T11:00:00Z.
 pub(crate) const START_TIME: Timestamp = Timestamp::from_unix_millis(1_795_518_000_000);
@@ -59,8 +59,17 @@ const FOLDER: &str = "/data";
 
 /// A server of the trust domain `example.org`.
 pub(crate) struct TestServer {
-    pub(crate) context: ServerContext,
+    components: Box<Components>,
+    pub(crate) services: Box<Services>,
     pub(crate) clock: Arc<WrongClock>,
+}
+
+impl Deref for TestServer {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.components
+    }
 }
 
 /// A clock that may be set wrong.
@@ -106,10 +115,9 @@ impl TestServer {
             body
         };
         let fixture = Box::pin(Self::founded(found)).await;
-        let mut applied = fixture.context.consensus.watch_position();
+        let mut applied = fixture.consensus.watch_position();
         let signs = |kind| {
-            let parts = &fixture.context;
-            parts
+            fixture
                 .consensus
                 .read(|state| state.active_authority(kind).is_some())
         };
@@ -157,18 +165,22 @@ impl TestServer {
             vault: Arc::new(vault),
             audit,
             upstream: UpstreamSetting::Unset,
-            attestation: &AttestationSettings::default(),
-            server_pods: None,
-            sign_in: SignInSettings::default(),
+
             limits: Default::default(),
             // A test binary cannot evaluate policies, so every evaluation fails.
             policy_evaluator: PolicyEvaluator::new(Path::new("/no/such/program")),
             bundle_fetching: FetchSettings::default(),
-            bundle_endpoint: None,
         };
-        let parts = ServerContext::start(resources, &tasks, &tasks);
+        let components = Components::start(resources, &tasks, tasks.clone());
+        let services = components.services(ServiceSettings {
+            attestation: &AttestationSettings::default(),
+            server_pods: None,
+            sign_in: SignInSettings::default(),
+            bundle_endpoint: None,
+        });
         let fixture = Self {
-            context: parts,
+            components: Box::new(components),
+            services: Box::new(services),
             clock,
         };
         fixture.apply(command::Body::InitializeCluster(body)).await;
@@ -182,14 +194,13 @@ impl TestServer {
         result
     }
 
-    /// Applies a command of somebody's.
+    /// Applies a command from this kind of actor.
     pub(crate) async fn propose(&self, kind: actor::Kind, body: command::Body) -> CommandResult {
         let actor = Actor {
             kind: kind.into(),
             ..Actor::default()
         };
-        self.context
-            .consensus
+        self.consensus
             .propose(body, actor, None)
             .await
             .unwrap()
@@ -278,41 +289,33 @@ fn initialize_with_keys(host: &Host, vault: &Vault) -> InitializeCluster {
     let entropy = host.entropy.as_ref();
     let mut body = initialize();
     let cluster_id: [u8; 16] = body.cluster_id.clone().try_into().unwrap();
-    let data_key = SealKey::generate(entropy);
-    let seal = |name: &str, bytes: &[u8]| {
-        seal_record(&data_key, 1, &cluster_id, name, bytes, entropy).unwrap()
-    };
     let domain = TrustDomain::parse("example.org").unwrap();
-    let key = TrustDomainKey::generate(&domain, entropy).unwrap();
-    body.trust_domain_key = Some(KeyRecord {
-        certificate: key.certificate().to_vec(),
-        spki_sha256: trust_domain_pin(key.certificate()).unwrap().to_vec(),
-        vault_record: TRUST_DOMAIN_KEY_RECORD.into(),
-    });
-    body.vault_records = vec![
-        seal(TRUST_DOMAIN_KEY_RECORD, &key.key().to_bytes().unwrap()),
-        seal("log", &[7; 32]),
-    ];
-    let context = WrapContext {
-        cluster_id: &cluster_id,
-        data_key_version: 1,
-    };
-    let wrapped = vault
-        .public_key()
-        .wrap(&context, &data_key, entropy)
-        .unwrap();
-    body.wrapped_data_keys = vec![WrappedDataKey {
-        node_id: 1,
-        version: 1,
-        wrapped,
-    }];
+    let peer_key = PeerKey::generate().unwrap();
+    let keys = generate_cluster_keys(
+        &domain,
+        cluster_id,
+        peer_key.verified_csr(),
+        vault.public_key(),
+        entropy,
+    )
+    .unwrap();
+    body.trust_domain_key = Some(keys.trust_domain_key);
+    body.log_key = Some(keys.log_key);
+    body.vault_records = keys.vault_records;
+    body.wrapped_data_keys = vec![keys.wrapped_data_key];
     if let Some(server) = &mut body.first_server {
         server.vault_public_key = vault.public_key().as_bytes().to_vec();
     }
     body
 }
 
-/// A request over the private socket.
+/// A proposer whose call has no approval metadata.
+pub(crate) fn proposer(actor: Actor) -> Proposer {
+    let approval = ApprovalHeaders::default();
+    Proposer { actor, approval }
+}
+
+/// A request over the admin socket.
 pub(crate) fn local_request<T>(message: T) -> Request<T> {
     from(
         message,
@@ -339,7 +342,7 @@ fn from<T>(message: T, peer: ConnectionPeer) -> Request<T> {
     request
 }
 
-/// A request of whoever holds this certificate chain.
+/// A request authenticated with this certificate chain.
 pub(crate) fn request_with_chain<T>(message: T, chain: &[Vec<u8>]) -> Request<T> {
     let mut request = anonymous_request(message);
     if let Some(info) = request.extensions_mut().get_mut::<ConnectionInfo>() {

@@ -1,15 +1,16 @@
-//! Operator commands that control the replacement of authorities. The `rotation` job performs the steps.
+//! Operator commands that control the replacement of authorities. The signer's rotation job performs the steps.
 //!
 //! The commands are idempotent, and are only proposed if the cluster format supports them.
 
+use mintmark_access::proposer::Proposer;
 use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
-use mintmark_proto::mintmark::raft::v1::{Actor, ControlReplacement, ReplaceAuthorities, command};
+use mintmark_proto::mintmark::raft::v1::{ControlReplacement, ReplaceAuthorities, command};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
+use mintmark_state::State;
+use mintmark_state::rotation::ROTATED_KINDS;
 
-use super::rotation::plan::ROTATED_KINDS;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
-use crate::state::State;
 
 /// Specifies which authorities to replace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +42,7 @@ impl ReplacementRequest {
 /// If a different replacement is in progress, or the command fails.
 pub async fn start_replacement(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     replacement_request: ReplacementRequest,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<bool, ApiError> {
@@ -56,7 +57,7 @@ pub async fn start_replacement(
     match guard.consensus.read(running) {
         Some((true, false)) => return Ok(false),
         Some((true, true)) => {
-            control_replacement(guard, actor, Order::Continue, idempotency_key).await?;
+            control_replacement(guard, proposer, Order::Continue, idempotency_key).await?;
             return Ok(false);
         }
         // The state rejects a conflicting replacement, and names the running one.
@@ -70,7 +71,7 @@ pub async fn start_replacement(
             .collect(),
         keep_old: replacement_request.keep_old,
     });
-    guard.propose(actor, body, idempotency_key).await?;
+    guard.propose(proposer, body, idempotency_key).await?;
     Ok(true)
 }
 
@@ -80,12 +81,12 @@ pub async fn start_replacement(
 /// If there is none, or the command fails.
 pub async fn control_replacement(
     guard: &RequestGuard,
-    actor: Actor,
+    proposer: Proposer,
     order: Order,
     idempotency_key: Option<[u8; 16]>,
 ) -> Result<(), ApiError> {
     let order = order.into();
     let body = command::Body::ControlReplacement(ControlReplacement { order });
-    guard.propose(actor, body, idempotency_key).await?;
+    guard.propose(proposer, body, idempotency_key).await?;
     Ok(())
 }

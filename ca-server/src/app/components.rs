@@ -1,0 +1,302 @@
+//! Constructs a server's components and gives each service its handles. Production and tests share this code.
+//!
+//! Only start-up code sees [`Components`], and drops it before the server is returned. Services and jobs keep the
+//! handles that they use (decision 0117).
+
+use std::sync::Arc;
+
+use mintmark_access::own_svid::OwnSvid;
+use mintmark_access::site_policy::PolicyEvaluator;
+use mintmark_attestation::program_token::ProgramTokenVerifier;
+use mintmark_attestation::registry::{AttestationSettings, Attestors};
+use mintmark_attestation::server_pod::ServerPodVerifier;
+use mintmark_audit::AuditLog;
+use mintmark_audit::published::PublishedLog;
+use mintmark_backup::create::BackupSource;
+use mintmark_consensus::Consensus;
+use mintmark_federation::fetch::BundleFetcher;
+use mintmark_federation::refresh::BundleRefresher;
+use mintmark_federation::settings::FetchSettings;
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
+use mintmark_identity::federation::BundleEndpoint;
+use mintmark_identity::tls::ClusterAuthoritiesSource;
+use mintmark_runtime::host::Host;
+use mintmark_runtime::job_failures::JobFailures;
+use mintmark_runtime::task::Tasks;
+use mintmark_signer::authority::upstream::UpstreamSetting;
+use mintmark_signer::{Signer, Vault};
+use mintmark_state::State;
+
+use crate::api::agent::AgentService;
+use crate::api::approval::ApprovalService;
+use crate::api::audit::AuditService;
+use crate::api::bundle::BundleService;
+use crate::api::cluster::ClusterService;
+use crate::api::cluster::status::StatusReader;
+use crate::api::compliance::ComplianceService;
+use crate::api::debug::DebugService;
+use crate::api::entry::EntryService;
+use crate::api::exchange::ExchangeService;
+use crate::api::federation::FederationService;
+use crate::api::governance::GovernanceService;
+use crate::api::local_authority::LocalAuthorityService;
+use crate::api::logger::LoggerService;
+use crate::api::mintmark_agent::MintmarkAgentService;
+use crate::api::routes::Services;
+use crate::api::secrets::SecretsService;
+use crate::api::sign_in::SignInService;
+use crate::api::sign_in::verifier::SignInVerifier;
+use crate::api::svid::SvidService;
+use crate::api::trust_domain::TrustDomainService;
+use crate::cluster::commit_probe::CommitProber;
+use crate::cluster::other_epochs::OtherEpochs;
+use crate::config::checked::SignInSettings;
+use crate::fanout::PushStreams;
+use crate::fanout::acknowledgements::AcknowledgementQueue;
+use crate::issuance::admission::Admission;
+use crate::issuance::svid_requests::SvidRequestHandler;
+use crate::metrics::Metrics;
+use crate::request::RequestGuard;
+use crate::request::denials::DenialRecorder;
+use crate::request_limits::RequestLimits;
+
+/// The resources that a server opens before its components start.
+pub struct ServerResources {
+    pub host: Host,
+    pub consensus: Consensus,
+    pub vault: Arc<Vault>,
+    pub audit: AuditLog,
+    pub upstream: UpstreamSetting,
+    pub limits: RequestLimits,
+    pub policy_evaluator: PolicyEvaluator,
+    /// How the bundles of other trust domains are fetched.
+    pub bundle_fetching: FetchSettings,
+}
+
+/// The settings that only gRPC services use.
+pub struct ServiceSettings<'a> {
+    pub attestation: &'a AttestationSettings,
+    /// Verifies pods that ask to become servers.
+    pub server_pods: Option<ServerPodVerifier>,
+    pub sign_in: SignInSettings,
+    /// This server's bundle endpoint, if enabled.
+    pub bundle_endpoint: Option<BundleEndpoint>,
+}
+
+/// The components of a server that is starting. Not `Clone`, so that no task can keep them all.
+pub struct Components {
+    pub host: Host,
+    pub consensus: Consensus,
+    pub vault: Arc<Vault>,
+    pub audit: AuditLog,
+    pub signer: Signer,
+    pub guard: RequestGuard,
+    pub svid_requests: SvidRequestHandler,
+    pub push_streams: PushStreams,
+    /// The SVID that this server presents to callers.
+    pub own_svid: OwnSvid,
+    pub bundle_refresher: BundleRefresher,
+    pub metrics: Metrics,
+    pub job_failures: JobFailures,
+    pub other_epochs: OtherEpochs,
+    /// Connections and streams, which are cancelled first at shutdown.
+    pub serving: Tasks,
+}
+
+impl Components {
+    /// Starts the components. `tasks` owns their background work.
+    pub fn start(resources: ServerResources, tasks: &Tasks, serving: Tasks) -> Self {
+        let ServerResources {
+            host,
+            consensus,
+            vault,
+            audit,
+            upstream,
+            limits,
+            policy_evaluator,
+            bundle_fetching,
+        } = resources;
+        let node_id = consensus.node_id();
+        let metrics = Metrics::default();
+        let admission = Admission::new(limits.queue_wait, host.entropy.clone(), metrics.clone());
+        let shedder = Arc::new(admission.clone());
+        let signer = Signer::start(
+            &host,
+            &consensus,
+            Arc::clone(&vault),
+            upstream,
+            shedder,
+            tasks,
+        );
+        let issuer = Arc::clone(&signer.issuer);
+        Self {
+            svid_requests: SvidRequestHandler::new(
+                issuer,
+                metrics.clone(),
+                admission.clone(),
+                limits,
+            ),
+            guard: RequestGuard::new(
+                host.clone(),
+                consensus.clone(),
+                AcknowledgementQueue::start(consensus.clone(), node_id, tasks),
+                DenialRecorder::start(consensus.clone(), node_id, tasks),
+                metrics.clone(),
+                policy_evaluator,
+                admission,
+                &limits,
+            ),
+            push_streams: PushStreams::start(consensus.clone(), &host, &metrics, tasks),
+            own_svid: OwnSvid::default(),
+            bundle_refresher: BundleRefresher {
+                consensus: consensus.clone(),
+                fetcher: BundleFetcher {
+                    host: host.clone(),
+                    settings: bundle_fetching,
+                },
+            },
+            job_failures: JobFailures::default(),
+            other_epochs: OtherEpochs::default(),
+            host,
+            consensus,
+            vault,
+            audit,
+            signer,
+            metrics,
+            serving,
+        }
+    }
+
+    pub fn published_log(&self) -> PublishedLog {
+        PublishedLog::new(self.consensus.clone(), self.audit.clone())
+    }
+
+    pub fn backup_source(&self) -> BackupSource {
+        BackupSource {
+            host: self.host.clone(),
+            consensus: self.consensus.clone(),
+            keys: self.signer.backup.clone(),
+            tasks: self.serving.clone(),
+        }
+    }
+
+    /// Creates the gRPC services, each with only the handles that it uses.
+    pub fn services(&self, settings: ServiceSettings<'_>) -> Services {
+        let (host, signer) = (&self.host, &self.signer);
+        let started_at = host.clock.now();
+        let trust = Arc::new(ReplicatedTrust(self.consensus.clone()));
+        let attestors = Attestors::new(host, settings.attestation, trust);
+        let guard = || self.guard.clone();
+        let svid_requests = || self.svid_requests.clone();
+        Services {
+            agent: AgentService {
+                guard: guard(),
+                svid_requests: svid_requests(),
+                attestors: attestors.clone(),
+            },
+            entry: EntryService(guard()),
+            bundle: BundleService(guard()),
+            svid: SvidService {
+                guard: guard(),
+                svid_requests: svid_requests(),
+            },
+            mintmark_agent: MintmarkAgentService {
+                guard: guard(),
+                attestors,
+                svid_requests: svid_requests(),
+                statements: signer.statements.clone(),
+                log_key: signer.log_key.clone(),
+                push_streams: self.push_streams.clone(),
+                tasks: self.serving.clone(),
+                nonces: Arc::default(),
+                published_log: self.published_log(),
+            },
+            cluster: self.cluster_service(settings.server_pods, started_at),
+            audit: AuditService {
+                guard: guard(),
+                audit: self.audit.clone(),
+                published_log: self.published_log(),
+                tasks: self.serving.clone(),
+            },
+            compliance: ComplianceService {
+                guard: guard(),
+                audit: self.audit.clone(),
+            },
+            exchange: ExchangeService {
+                guard: guard(),
+                svid_requests: svid_requests(),
+                verifier: ProgramTokenVerifier::new(host),
+            },
+            governance: GovernanceService(guard()),
+            approvals: ApprovalService {
+                guard: guard(),
+                rotation: signer.rotation.clone(),
+            },
+            trust_domain: TrustDomainService {
+                guard: guard(),
+                bundle_refresher: self.bundle_refresher.clone(),
+            },
+            local_authority: LocalAuthorityService {
+                guard: guard(),
+                rotation: signer.rotation.clone(),
+            },
+            logger: LoggerService(guard()),
+            debug: DebugService {
+                guard: guard(),
+                own_svid: self.own_svid.clone(),
+                started_at,
+            },
+            federation: FederationService {
+                guard: guard(),
+                bundle_endpoint: settings.bundle_endpoint,
+            },
+            secrets: SecretsService {
+                guard: guard(),
+                vault: signer.secrets.clone(),
+            },
+            sign_in: SignInService {
+                guard: guard(),
+                svid_requests: svid_requests(),
+                names: signer.operator_names.clone(),
+                verifier: SignInVerifier::new(guard()),
+                settings: settings.sign_in,
+            },
+        }
+    }
+
+    fn cluster_service(
+        &self,
+        server_pods: Option<ServerPodVerifier>,
+        started_at: Timestamp,
+    ) -> ClusterService {
+        ClusterService {
+            guard: self.guard.clone(),
+            admission_keys: self.signer.admission.clone(),
+            log_key: self.signer.log_key.clone(),
+            server_pods,
+            rotation: self.signer.rotation.clone(),
+            backup_source: self.backup_source(),
+            audit: self.audit.clone(),
+            status: StatusReader {
+                clock: Arc::clone(&self.host.clock),
+                consensus: self.consensus.clone(),
+                vault: Arc::clone(&self.vault),
+                job_failures: self.job_failures.clone(),
+                other_epochs: self.other_epochs.clone(),
+                started_at,
+            },
+            commit_prober: CommitProber::new(self.consensus.clone(), self.serving.clone()),
+        }
+    }
+}
+
+/// The authorities that the cluster currently trusts.
+#[derive(Debug)]
+struct ReplicatedTrust(Consensus);
+
+impl ClusterAuthoritiesSource for ReplicatedTrust {
+    fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
+        self.0.read(State::cluster_authorities)
+    }
+}
