@@ -160,7 +160,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
     let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
     let program = std::env::current_exe().map_err(|e| evaluation_failure(&e))?;
-    let evaluator = PolicyEvaluator::new(&program);
+    let evaluator = PolicyEvaluator::new(program);
     evaluator.check(&policy).await.map_err(wrong)?;
     let now = context.now();
     let mut events = Vec::new();

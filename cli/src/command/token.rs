@@ -3,7 +3,7 @@
 mod outstanding;
 
 use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
@@ -163,7 +163,7 @@ fn hand_out(
 
 /// Returns true if `path` is the token file of a development cluster's agent.
 #[cfg(feature = "daemons")]
-fn is_of_dev_agent(path: &Path, context: &Context) -> bool {
+fn is_of_dev_agent(path: &std::path::Path, context: &Context) -> bool {
     use mintmark_daemon_commands::dev_cluster::existing_cluster::ExistingDevCluster;
     use mintmark_daemon_commands::dev_cluster::layout::AGENT_NAME;
 

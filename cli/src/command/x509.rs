@@ -6,7 +6,6 @@ use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::output::Record;
-use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
 use mintmark_client::workload_api;
 use mintmark_workload_api::client::Client;

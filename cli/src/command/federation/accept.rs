@@ -21,7 +21,7 @@ use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::trustdomain as wire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
-use mintmark_runtime::grpc::status::describe_with_causes;
+use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_state::limit_skipped_keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -299,11 +299,7 @@ mod tests {
     /// Parses a command line into its arguments and context.
     fn parse(line: &str) -> Result<(AcceptArgs, Context), clap::Error> {
         let cli = Cli::try_parse_from(line.split(' '))?;
-        let context = Context {
-            host: Host::os(),
-            output: Output::new(OutputFormat::Json),
-            args: cli.global.args,
-        };
+        let context = Context::new(Host::os(), Output::new(OutputFormat::Json), cli.global.args);
         match cli.command {
             Command::Federation(FederationCommand::Accept(args)) => Ok((args, context)),
             other => panic!("{other:?}"),
