@@ -139,6 +139,10 @@ pub fn is_in_terminal_foreground(disk: &dyn Disk) -> bool {
 
 /// Returns true if the terminal sends Ctrl-C to this process and its children.
 #[cfg(not(target_os = "linux"))]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the terminal is not a file of the host"
+)]
 pub fn is_in_terminal_foreground(_disk: &dyn Disk) -> bool {
     use nix::unistd::{getpgrp, tcgetpgrp};
 
