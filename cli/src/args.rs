@@ -270,7 +270,8 @@ pub enum Command {
 }
 
 pub mod hints;
-#[cfg(all(test, feature = "daemons"))]
+#[cfg(test)]
+#[cfg(feature = "daemons")]
 mod mentions;
 #[cfg(test)]
 mod tests {
