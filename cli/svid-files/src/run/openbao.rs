@@ -419,6 +419,6 @@ mod tests {
         assert_eq!(errors(&answer(r#"{"errors": ["a", "b"]}"#)), "a; b");
         let list = r#"{"errors": ["1 error occurred:\n\t* permission denied\n\n"]}"#;
         assert_eq!(errors(&answer(list)), "permission denied");
-        assert_eq!(errors(&answer("<html>")), "it answers 200 OK");
+        assert_eq!(errors(&answer("<html>")), "it returned 200 OK");
     }
 }
