@@ -1,40 +1,26 @@
 //! `mintmark agent`: runs an agent and manages attested nodes.
 
+mod attested;
 mod lookup;
 mod prune;
 
-use std::collections::BTreeMap;
-
 use clap::Subcommand;
-use mintmark_cli_common::agent_presence::{
-    DuplicateNodeName, fetch_agent_presence, format_last_seen, format_node_names,
-};
+use mintmark_cli_common::agent_presence::DuplicateNodeName;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
-use mintmark_client::consistency::{Consistency, ConsistencyArgs};
+use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 #[cfg(feature = "daemons")]
 use mintmark_daemon_commands::{agent_init, daemon};
-use mintmark_identity::clock::Timestamp;
-use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
-use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
-use mintmark_proto::spire::agent::list_agents_request::Filter;
-use mintmark_proto::spire::types;
-use tonic::transport::Channel;
 
+use self::attested::{AttestedAgent, list, with_sights};
 use self::lookup::find_agent;
 use self::prune::PruneArgs;
-
-/// Number of agents per request.
-const PAGE_SIZE: i32 = 500;
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark agent`.
 #[derive(Debug, Subcommand)]
@@ -96,63 +82,6 @@ Examples:
   mintmark agent prune --expired-for 30d --dry-run
   mintmark agent prune --expired-for 30d")]
     Prune(PruneArgs),
-}
-
-/// An agent's record, and the presence that the servers report for it.
-#[derive(Debug)]
-struct AttestedAgent {
-    id: String,
-    wire: types::Agent,
-    sight: AgentSight,
-}
-
-impl AttestedAgent {
-    fn new(wire: types::Agent) -> Self {
-        let id = wire.id.as_ref().map(spiffe_id_from_wire);
-        Self {
-            id: id.unwrap_or_default(),
-            wire,
-            sight: AgentSight::default(),
-        }
-    }
-
-    /// Returns true if the agent's SVID expired before this time, unless it is banned or still awaits its first SVID.
-    fn is_gone(&self, before: Timestamp) -> bool {
-        let expires = self.wire.x509svid_expires_at;
-        !self.wire.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before
-    }
-
-    fn describe(&self, now: Timestamp) -> Record {
-        let Self { id, wire, sight } = self;
-        let expires = Timestamp::from_unix_secs(wire.x509svid_expires_at);
-        let state = match (wire.banned, expires <= now) {
-            (true, _) => "banned",
-            (false, true) => "expired",
-            (false, false) => "active",
-        };
-        let selectors = wire.selectors.iter();
-        let selectors = Vec::from_iter(selectors.map(|s| format!("{}:{}", s.r#type, s.value)));
-        record! {
-            "id": id => column("ID"), label("id"), short_ids;
-            _: state => column("STATE"), label("state");
-            _: sight.names => column("NAME"), label("name"), cell(format_node_names(sight));
-            _: sight.host => column("HOST"), label("host");
-            _: format_last_seen(sight) => column("LAST SEEN"), label("last seen");
-            "attestation_type": wire.attestation_type => column("ATTESTED BY"), label("attested by");
-            "selectors": selectors => label("selectors");
-            "x509_svid_serial_number": wire.x509svid_serial_number;
-            "serial": hexadecimal(&wire.x509svid_serial_number) => wide("SERIAL"), label("serial");
-            _: selectors => wide("SELECTORS");
-            "x509_svid_expires_at": wire.x509svid_expires_at;
-            _: expires => column("SVID EXPIRES"), label("svid expires");
-            "banned": wire.banned;
-            "can_reattest": wire.can_reattest;
-            "names": sight.names;
-            "host": sight.host;
-            "last_seen_at": Timestamp::from_unix_millis(sight.last_seen_ms).unix_secs() => omit_empty;
-            "connected": sight.connected;
-        }
-    }
 }
 
 pub async fn run(command: AgentCommand, context: &Context) -> Result<u8, Failure> {
@@ -228,79 +157,5 @@ fn warn_about_duplicate_names(agents: &[AttestedAgent]) {
         print_note(&format!(
             "\nwarning: {what}, and all of them get the identities of the entries under this name\nnext: {fix}"
         ));
-    }
-}
-
-/// Converts a serial number from the decimal form in SPIRE's API to hexadecimal.
-fn hexadecimal(decimal: &str) -> String {
-    let serial: Result<u128, _> = decimal.parse();
-    serial.map_or_else(|_| String::new(), |serial| format!("{serial:032x}"))
-}
-
-async fn list(
-    client: &mut AgentClient<Channel>,
-    consistency: Consistency,
-    filter: Option<Filter>,
-) -> Result<Vec<AttestedAgent>, Failure> {
-    let mut agents = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListAgentsRequest {
-            page_size: PAGE_SIZE,
-            page_token,
-            filter: filter.clone(),
-            output_mask: None,
-        };
-        let response = consistency
-            .send_request("list agents", asked, |asked| client.list_agents(asked))
-            .await?;
-        agents.extend(response.agents.into_iter().map(AttestedAgent::new));
-        page_token = response.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(agents)
-}
-
-/// Fetches presence information and adds it to the agents.
-async fn with_sights(agents: Vec<AttestedAgent>, channel: &Channel) -> Vec<AttestedAgent> {
-    let mut sights = BTreeMap::new();
-    for page in agents.chunks(AGENTS_PER_QUERY_MAX) {
-        let ids = page.iter().map(|agent| agent.id.clone());
-        sights.extend(fetch_agent_presence(channel, ids.collect()).await);
-    }
-    let seen = agents.into_iter().map(|agent| {
-        let sight = sights.remove(&agent.id).unwrap_or_default();
-        AttestedAgent { sight, ..agent }
-    });
-    seen.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_serial_is_written_as_everywhere_else() {
-        assert_eq!(hexadecimal("255"), format!("{}ff", "0".repeat(30)));
-        assert_eq!(hexadecimal(""), "");
-    }
-
-    #[test]
-    fn an_agent_is_gone_when_its_svid_expired_before_and_nobody_banned_it() {
-        let agent = |expires: i64, banned| {
-            let agent = types::Agent {
-                x509svid_expires_at: expires,
-                banned,
-                ..types::Agent::default()
-            };
-            AttestedAgent::new(agent)
-        };
-        let before = Timestamp::from_unix_secs(500);
-        assert!(agent(499, false).is_gone(before));
-        assert!(!agent(500, false).is_gone(before));
-        assert!(!agent(499, true).is_gone(before), "its ban stays");
-        assert!(!agent(0, false).is_gone(before), "it is attesting");
     }
 }

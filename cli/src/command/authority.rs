@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::mintmark::state::v1::AuthorityState as Life;
 use tonic::transport::Channel;
 
+use self::rotate::kind_name;
 use crate::command::federation::partners::{AuthorityChange, announce_to_operator};
 
 /// Subcommands of `mintmark authority`.
@@ -276,13 +277,6 @@ fn after_own_revocation(authority: &state::Authority) -> String {
         "it signed your own sign-in as well: run `mintmark login`.\n{}",
         after_revoke(authority)
     )
-}
-
-fn kind_name(kind: state::AuthorityKind) -> &'static str {
-    match kind {
-        state::AuthorityKind::Unspecified => "unknown",
-        kind => mintmark_state::authority_kind_name(kind),
-    }
 }
 
 fn state_name(state: Life) -> &'static str {

@@ -12,6 +12,7 @@ use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::workload_api;
 use mintmark_client::workload_api::workload_api_failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -119,7 +120,7 @@ async fn fetch(
     spiffe_id: Option<&SpiffeId>,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut client = super::x509::workload_client(context).await?;
+    let mut client = workload_api::client(&context.args, &context.host).await?;
     let tokens = client
         .fetch_jwt(audience, spiffe_id)
         .await
@@ -147,7 +148,7 @@ fn print(tokens: &[JwtToken], context: &Context) -> Result<(), Failure> {
 }
 
 async fn validate(audience: &str, token: &str, context: &Context) -> Result<(), Failure> {
-    let mut client = super::x509::workload_client(context).await?;
+    let mut client = workload_api::client(&context.args, &context.host).await?;
     let valid = match client.validate_jwt(audience, token).await {
         Ok(valid) => valid,
         Err(ClientError::Invalid(why)) => {

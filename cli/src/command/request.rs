@@ -3,6 +3,7 @@
 //! The description shown to an approver is derived locally from the bytes that they sign, so a server cannot show one
 //! action and obtain approval for another. The requester's side is in `approvals`.
 
+mod description;
 mod evidence;
 mod requester;
 
@@ -11,8 +12,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::output::Record;
-use mintmark_cli_common::record;
 use mintmark_client::approvals::{
     APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval,
 };
@@ -20,7 +19,6 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::remote::session::signed_in_identity;
-use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_governance::approval::{ActionStatement, RequestId, sign_approval};
 use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
@@ -31,8 +29,8 @@ use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::state::v1::Role;
-use mintmark_state::describe_request;
 
+use self::description::{describe, state_name, words};
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
 use super::login;
@@ -129,86 +127,6 @@ pub struct VerifyArgs {
     /// Public key of the cluster's audit log, as printed by `mintmark audit verify` on a server.
     #[arg(long, value_name = "KEY")]
     vkey: Option<String>,
-}
-
-fn describe(request: &ActionRequest) -> Record {
-    let state = state_name(request);
-    let is_open = state == "open";
-    let action = words(request).unwrap_or_else(|_| vec!["unknown to this version".to_owned()]);
-    let (given, needed) = (request.approvals.len(), request.approvals_needed);
-    let (mut approvals, mut lines) = (Vec::new(), vec![format!("{given} of {needed}")]);
-    for one in &request.approvals {
-        let at = format_unix_millis(one.at_ms);
-        approvals.push(record! { "operator": one.operator; "at": at; "leaf": one.leaf_index });
-        lines.push(format!("{} at {at}", one.operator));
-    }
-    let expires_at = format_unix_millis(request.expires_at_ms);
-    let due_at = format_optional_unix_millis(request.due_at_ms);
-    let confirm_by = format_optional_unix_millis(request.confirm_by_ms);
-    record! {
-        "id": request.id => column("ID"), label("request");
-        "state": state => column("STATE"), label("state");
-        "action": action => column("ACTION"), label("action"), cell(headline(&action));
-        "requester": request.requester => wide("ASKED BY"), label("asked by");
-        "reason": request.reason => omit_empty, wide("REASON"), optional_label("reason");
-        "opened_at": format_unix_millis(request.opened_at_ms) => label("opened");
-        _: lines => column("APPROVALS"), label("approvals"), cell(format!("{given}/{needed}"));
-        // For an emergency action, the table shows the confirmation deadline.
-        "expires_at": expires_at => column("EXPIRES"), cell(confirm_by.as_ref().unwrap_or(&expires_at));
-        "approvals": approvals;
-        "approvals_needed": needed;
-        "due_at": due_at => optional;
-        "confirm_by": confirm_by => optional;
-        _: is_open.then_some(&expires_at) => optional_label("expires");
-        _: due_at.filter(|_| is_open).map(|due| format!("at {due}, unless denied")) => optional_label("done by itself");
-        _: confirm_by.map(|end| format!("by {end}")) => optional_label("to be confirmed");
-        "ended_by": request.ended_by => omit_empty, optional_label("denied by");
-        "emergency": request.emergency;
-    }
-}
-
-/// Summarizes an action for a table cell. Entry changes need their second line to be meaningful, and settings and
-/// policies are too long to show in full.
-fn headline(action: &[String]) -> String {
-    let is_entry = |line: &&String| line.starts_with("spiffe://");
-    match action {
-        [first, entry, more @ ..] if is_entry(&entry) => match more.iter().filter(is_entry).count()
-        {
-            0 => format!("{first} {entry}"),
-            count => format!("{first} {entry}, and {count} more"),
-        },
-        [first, ..] => first.clone(),
-        [] => String::new(),
-    }
-}
-
-fn state_name(request: &ActionRequest) -> &'static str {
-    if request.confirm_by_ms != 0 {
-        return "unconfirmed";
-    }
-    match request.state() {
-        RequestState::Unspecified => "unknown",
-        RequestState::Open => "open",
-        RequestState::Approved => "approved",
-        RequestState::Done => "done",
-        RequestState::Failed => "failed",
-        RequestState::Denied => "denied",
-        RequestState::Expired => "expired",
-        RequestState::Void => "void",
-    }
-}
-
-/// Describes a request from the bytes that approvers sign. User-supplied text is escaped so that it cannot forge a
-/// line.
-fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
-    let lines = describe_request(&request.action, &request.changes);
-    let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
-    lines.ok_or_else(|| {
-        let what = "this version does not know the requested action";
-        Failure::new("MM-3701", Exit::Usage, what).with_next_step(
-            "use the version that the servers run: `mintmark cluster status` shows it",
-        )
-    })
 }
 
 pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failure> {
@@ -430,60 +348,4 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         state_name(&ended)
     );
     Err(Failure::new("MM-3703", Exit::Denied, what))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_request_that_this_version_does_not_know_is_not_shown_as_something_else() {
-        let request = ActionRequest {
-            action: vec![0xff],
-            ..ActionRequest::default()
-        };
-        assert_eq!(words(&request).unwrap_err().code(), "MM-3701");
-    }
-
-    #[test]
-    fn a_list_says_which_entry_a_request_is_about() {
-        let cell = |lines: &[&str]| {
-            let lines = lines.iter().copied().map(str::to_owned);
-            headline(&lines.collect::<Vec<_>>())
-        };
-        let (first, web) = ("create entries:", "spiffe://example.org/web below x");
-        assert_eq!(cell(&[first, web]), format!("{first} {web}"));
-        assert_eq!(
-            cell(&[first, web, "  id = a", web, "  id = b"]),
-            format!("{first} {web}, and 1 more")
-        );
-        assert_eq!(
-            cell(&["use this policy:", "package mintmark"]),
-            "use this policy:"
-        );
-    }
-
-    #[test]
-    fn a_list_says_until_when_an_emergency_can_be_confirmed() {
-        let mut request = ActionRequest {
-            expires_at_ms: 1_790_000_000_000,
-            confirm_by_ms: 1_790_050_000_000,
-            ..ActionRequest::default()
-        };
-        let ends = |request: &ActionRequest| {
-            describe(request)
-                .columns(false)
-                .last()
-                .map(|(_, cell)| cell)
-        };
-        assert_eq!(
-            ends(&request),
-            Some(format_unix_millis(request.confirm_by_ms))
-        );
-        request.confirm_by_ms = 0;
-        assert_eq!(
-            ends(&request),
-            Some(format_unix_millis(request.expires_at_ms))
-        );
-    }
 }

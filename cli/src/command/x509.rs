@@ -5,10 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
-use mintmark_cli_common::output::Record;
 use mintmark_client::failure::Failure;
-use mintmark_client::workload_api;
-use mintmark_workload_api::client::Client;
 
 mod fetch;
 mod inspect;
@@ -88,22 +85,4 @@ pub async fn run(command: X509Command, context: &Context) -> Result<(), Failure>
             require_hybrid,
         } => verify::run(&file, &bundle, require_hybrid, context),
     }
-}
-
-/// Prints a list of certificates. Humans get the detail view of each.
-fn print_certificates(records: Vec<Record>, context: &Context) -> Result<(), Failure> {
-    if context.output.is_machine_readable() {
-        return context.output.print_records(records, "certificates");
-    }
-    for (index, record) in records.iter().enumerate() {
-        if index > 0 {
-            context.output.print_raw("")?;
-        }
-        context.output.print_record(record)?;
-    }
-    Ok(())
-}
-
-pub async fn workload_client(context: &Context) -> Result<Client, Failure> {
-    workload_api::client(&context.args, &context.host).await
 }

@@ -12,7 +12,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
-use super::{AttestedAgent, list, with_sights};
+use super::attested::{AttestedAgent, list, with_sights};
 
 const AGENT_PATH_PREFIX: &str = "/spire/agent/";
 

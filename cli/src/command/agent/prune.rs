@@ -19,7 +19,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::list_agents_request::Filter;
 use tonic::transport::Channel;
 
-use super::{AttestedAgent, list, with_sights};
+use super::attested::{AttestedAgent, list, with_sights};
 
 /// Clock state of a server that is in sync with its peers.
 const CLOCK_STATE_GOOD: &str = "good";

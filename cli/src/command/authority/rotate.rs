@@ -20,8 +20,6 @@ use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
-use super::kind_name;
-
 /// No server is reachable, although the rotation continues.
 const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
 /// The rotation was aborted while the command was waiting for it.
@@ -349,5 +347,12 @@ fn phase_name(phase: Phase) -> &'static str {
         Phase::Activate => "activate",
         Phase::Taint => "taint",
         Phase::Done => "done",
+    }
+}
+
+pub fn kind_name(kind: AuthorityKind) -> &'static str {
+    match kind {
+        AuthorityKind::Unspecified => "unknown",
+        kind => mintmark_state::authority_kind_name(kind),
     }
 }

@@ -19,7 +19,7 @@ use mintmark_proto::spire::types;
 use mintmark_state::other_trust_domain_of;
 use tonic::transport::Channel;
 
-use super::Importer;
+use super::importer::Importer;
 use super::report::ImportReport;
 
 impl Importer<'_> {

@@ -29,7 +29,6 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use tonic::transport::Channel;
 
-use super::unless_unknown;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::field_formats::{deserialize_number, null_as_default};
 use crate::command::entry::requests;
@@ -374,6 +373,18 @@ async fn read_relationships(
         if page_token.is_empty() {
             return Ok(relationships);
         }
+    }
+}
+
+/// Treats an RPC that older SPIRE servers do not implement as an empty response.
+fn unless_unknown<T: Default>(
+    answer: Result<tonic::Response<T>, tonic::Status>,
+) -> Result<tonic::Response<T>, tonic::Status> {
+    match answer {
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            Ok(tonic::Response::new(T::default()))
+        }
+        answer => answer,
     }
 }
 

@@ -22,7 +22,7 @@ use mintmark_verifier::prove::prove_leaf;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::words;
+use super::description::words;
 
 /// The format that this build writes and reads.
 const FORMAT: &str = "mintmark-approval/1";

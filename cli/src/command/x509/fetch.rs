@@ -10,6 +10,7 @@ use mintmark_cli_common::record;
 use mintmark_client::connect::{REQUEST_TIMEOUT, with_waiting_notice};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_client::workload_api;
 use mintmark_client::workload_api::{IdentityChoice, workload_api_failure};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::x509::verify::{Usage, VerifiedX509Svid, verify_own_x509_svid};
@@ -25,8 +26,8 @@ use mintmark_workload_api::error::ClientError;
 use mintmark_workload_api::source::Event;
 use rustls_pki_types::CertificateDer;
 
+use super::inspect::print_certificates;
 use super::verify::{describe_verified, single_bundle_set, verification_failure};
-use super::{print_certificates, workload_client};
 
 struct FetchedSvid {
     verified: VerifiedX509Svid,
@@ -94,7 +95,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
             }
         };
     }
-    let mut client = workload_client(context).await?;
+    let mut client = workload_api::client(&context.args, &context.host).await?;
     // The agent does not respond while it is unable to issue a pending identity.
     let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
         .await

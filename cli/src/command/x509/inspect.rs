@@ -15,8 +15,6 @@ use mintmark_identity::svid::x509::certificate::Certificate;
 use mintmark_identity::trust_domain::TrustDomain;
 use rustls_pki_types::CertificateDer;
 
-use super::print_certificates;
-
 pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
     let chain = read_certificates(file, context)?;
     let records = chain
@@ -24,6 +22,20 @@ pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
         .enumerate()
         .map(|(position, der)| describe(position, der));
     print_certificates(records.collect::<Result<_, _>>()?, context)
+}
+
+/// Prints a list of certificates. Humans get the detail view of each.
+pub fn print_certificates(records: Vec<Record>, context: &Context) -> Result<(), Failure> {
+    if context.output.is_machine_readable() {
+        return context.output.print_records(records, "certificates");
+    }
+    for (index, record) in records.iter().enumerate() {
+        if index > 0 {
+            context.output.print_raw("")?;
+        }
+        context.output.print_record(record)?;
+    }
+    Ok(())
 }
 
 fn describe(position: usize, der: &CertificateDer<'_>) -> Result<Record, Failure> {
