@@ -306,7 +306,7 @@ impl BundleRefresher {
 }
 
 /// Logs the keys of a partner that workloads will not receive.
-pub(crate) fn warn_about_dropped_keys(bundle: &Bundle, skipped_keys: &[String]) {
+pub fn warn_about_dropped_keys(bundle: &Bundle, skipped_keys: &[String]) {
     let unportable = bundle.clone().remove_unportable_keys();
     let unportable: Vec<_> = unportable.iter().map(ToString::to_string).collect();
     for key in skipped_keys.iter().chain(&limit_skipped_keys(&unportable)) {
