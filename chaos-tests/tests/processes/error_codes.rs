@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Codes that no test produces, and why.
-const NOT_PRODUCED: [(&str, &str); 14] = [
+const NOT_PRODUCED: [(&str, &str); 13] = [
     (
         "MM-3753",
         "the machine would have to have no file system in memory",
@@ -39,10 +39,6 @@ const NOT_PRODUCED: [(&str, &str); 14] = [
     (
         "MM-3000",
         "the system would have to refuse threads or signal handlers",
-    ),
-    (
-        "MM-3002",
-        "every document that is printed can be written as JSON and YAML",
     ),
     (
         "MM-3104",
