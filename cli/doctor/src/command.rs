@@ -62,7 +62,7 @@ fn skipped_local_checks(configs: &[PathBuf]) -> Finding {
     };
     Finding::new("local-checks", severity, what)
         .about("this machine")
-        .with_reason("this build of mintmark includes neither the server nor the agent")
+        .with_reason("this build includes neither the server nor the agent")
         .fix("run `mintmark doctor` on each server and node")
 }
 
