@@ -220,6 +220,10 @@ pub async fn admit_server(
         .credentials_for(node_id, &candidate.peer_key)
         .map_err(|error| match error {
             KeyringError::Wrap(error) => ApiError::invalid("vault_public_key", error),
+            KeyringError::NotAdmitted { .. } => ApiError::Refused {
+                kind: Refusal::NotAuthorized,
+                detail: error.to_string(),
+            },
             error => error.into(),
         })?;
     let certificate = credentials.peer_certificate;
