@@ -137,7 +137,7 @@ fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) -> b
     if let Some(later) = later {
         print_note(&format!(
             "the backup is older than authority {}, which has signed since {}. The restored server accepts what it \
-             signed once an agent has period it about the authority",
+             signed once an agent has told it about the authority",
             later.id, later.at
         ));
     }
