@@ -12,6 +12,8 @@ use super::keys::AgeIdentity;
 pub(super) const VERSION_LINE: &[u8] = b"age-encryption.org/v1\n";
 /// Maximum header size, which `age` does not limit. Mintmark's own headers are a few hundred bytes.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
+/// Maximum number of header lines, because `age` parses the header again after each. A recipient takes two.
+const HEADER_LINES_MAX: usize = 1_000;
 
 type Input<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
 
@@ -34,9 +36,12 @@ impl<R: Read> BoundedFile<R> {
         let is_mac_line = |line: &[u8]| line.starts_with(b"--- ") && line.ends_with(b"\n");
         if !start
             .split_inclusive(|byte| *byte == b'\n')
+            .take(HEADER_LINES_MAX)
             .any(is_mac_line)
         {
-            return Err(AgeError::InvalidHeader("it has no end"));
+            return Err(AgeError::InvalidHeader(
+                "it is cut off, or has more than 64 KiB or 1,000 lines",
+            ));
         }
         Ok(Self { start, rest: input })
     }

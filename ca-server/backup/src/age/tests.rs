@@ -125,6 +125,15 @@ fn a_header_is_read_only_up_to_its_limit() {
 }
 
 #[test]
+fn a_header_of_many_short_stanzas_is_refused_before_it_is_parsed() {
+    let file = encrypt(b"content", &[identity(1).recipient()]);
+    let (version, rest) = file.split_at(stream::VERSION_LINE.len());
+    let file = [version, &b"-> a\n\n".repeat(10_000), rest].concat();
+    let refused = decrypt(&file, identity(1)).unwrap_err().to_string();
+    assert!(refused.contains("1,000 lines"), "{refused}");
+}
+
+#[test]
 fn decryption_streams_and_reports_where_the_damage_is() {
     let mut file = encrypt(&vec![5; 1_000_000], &[identity(1).recipient()]);
     file[500_000] ^= 1;
