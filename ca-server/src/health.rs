@@ -3,7 +3,6 @@
 //! It is updated every two seconds, and no decision depends on it.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_audit::AuditLog;
@@ -14,7 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Replication, Tr
 use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::JobFailures;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_signer::Vault;
+use mintmark_signer::SealStatus;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +34,7 @@ pub struct HealthReporter {
     pub host: Host,
     pub consensus: Consensus,
     pub audit: AuditLog,
-    pub vault: Arc<Vault>,
+    pub seal: SealStatus,
     pub push_streams: PushStreams,
     pub job_failures: JobFailures,
     pub metrics: Metrics,
@@ -58,7 +57,7 @@ impl HealthReporter {
                 disk_free_bytes: space.free_bytes,
                 disk_size_bytes: space.total_bytes,
                 audit_growth,
-                sealed: self.vault.is_sealed(),
+                sealed: self.seal.is_sealed(),
                 clock: clock_state_name(clock).to_owned(),
                 clock_offset_ms: clock_offset_ms(clock),
                 agents: u32::try_from(self.push_streams.agent_count()).unwrap_or(u32::MAX),

@@ -58,6 +58,7 @@ pub mod issuance;
 mod new_cluster;
 mod records;
 mod restore;
+mod seal_status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -83,6 +84,7 @@ pub use self::backup::BackupKeys;
 pub use self::new_cluster::{ClusterKeys, generate_cluster_keys};
 pub use self::records::{OperatorNames, SealedSecret, SecretVault};
 pub use self::restore::RestoredKeys;
+pub use self::seal_status::SealStatus;
 pub use self::vault::keyring::KeyringError;
 pub use self::vault::wrap::VaultPublicKey;
 pub use self::vault::{OpenVaultError, Vault, VaultError, kek};
@@ -98,19 +100,22 @@ pub struct Signer {
     pub log_key: AuditLogKey,
     pub admission: AdmissionKeys,
     pub backup: BackupKeys,
+    pub seal: SealStatus,
 }
 
 impl Signer {
-    /// Starts the jobs that commit intents and rotate keys.
+    /// Starts the jobs that commit intents and rotate keys. It consumes the vault, so that no other code keeps one.
     #[must_use]
     pub fn start(
         host: &Host,
         consensus: &Consensus,
-        vault: Arc<Vault>,
+        vault: Vault,
         upstream: UpstreamSetting,
         shedder: Arc<dyn LoadShedder>,
         tasks: &Tasks,
     ) -> Self {
+        let vault = Arc::new(vault);
+        let seal = SealStatus(Arc::clone(&vault));
         let keyring = Arc::new(Keyring::new(host.clone(), consensus.clone(), vault));
         let batcher = IntentBatcher::start(consensus.clone(), shedder, host, tasks);
         Self {
@@ -122,6 +127,7 @@ impl Signer {
             log_key: AuditLogKey(Arc::clone(&keyring)),
             admission: AdmissionKeys(Arc::clone(&keyring)),
             backup: BackupKeys(keyring),
+            seal,
         }
     }
 }

@@ -89,7 +89,7 @@ impl TestSigner {
         consensus.bootstrap().await.unwrap();
         let vault = open_vault(&host, "one");
         let initialize = first_command(&host, &vault);
-        let (vault, shedder) = (Arc::new(vault), Arc::new(FixedBackoff));
+        let shedder = Arc::new(FixedBackoff);
         let signer = Signer::start(
             &host,
             &consensus,

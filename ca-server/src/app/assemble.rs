@@ -134,7 +134,7 @@ impl ServerStartup {
 async fn start_components(
     host: &Host,
     consensus: &Consensus,
-    vault: Arc<Vault>,
+    vault: Box<Vault>,
     identity_files: &IdentityFiles,
     config: &Config,
     tasks: &Tasks,
@@ -146,7 +146,7 @@ async fn start_components(
     let resources = ServerResources {
         host: host.clone(),
         consensus: consensus.clone(),
-        vault,
+        vault: *vault,
         audit,
         upstream: config.upstream(host),
         limits: config.limits.requests,
@@ -222,8 +222,8 @@ fn start_cluster_jobs(
     reconcile::start_reconciling_members(consensus(), tasks);
     format::start_format_upgrade_job(consensus(), tasks);
     let (fatal, kek_fault) = mpsc::channel(1);
-    let (vault, disk) = (Arc::clone(&server.vault), Arc::clone(&server.host.disk));
-    let job = jobs::unseal_when_kek_appears(vault, disk, rotation(), fatal, stop());
+    let (seal, disk) = (server.signer.seal.clone(), Arc::clone(&server.host.disk));
+    let job = jobs::unseal_when_kek_appears(seal, disk, rotation(), fatal, stop());
     tasks.spawn("unseal", job);
     let job = jobs::update_server_record(consensus(), record.clone(), stop());
     tasks.spawn("own record", job);
@@ -259,7 +259,7 @@ fn start_monitoring(server: &Components, config: &Config, readiness: &Readiness,
         host: server.host.clone(),
         consensus: consensus(),
         audit: server.audit.clone(),
-        vault: Arc::clone(&server.vault),
+        seal: server.signer.seal.clone(),
         push_streams: server.push_streams.clone(),
         other_epochs: server.other_epochs.clone(),
         metrics: server.metrics.clone(),
@@ -270,7 +270,7 @@ fn start_monitoring(server: &Components, config: &Config, readiness: &Readiness,
         host: server.host.clone(),
         consensus: consensus(),
         audit: server.audit.clone(),
-        vault: Arc::clone(&server.vault),
+        seal: server.signer.seal.clone(),
         push_streams: server.push_streams.clone(),
         job_failures: server.job_failures.clone(),
         metrics: server.metrics.clone(),

@@ -65,7 +65,7 @@ use crate::request_limits::RequestLimits;
 pub struct ServerResources {
     pub host: Host,
     pub consensus: Consensus,
-    pub vault: Arc<Vault>,
+    pub vault: Vault,
     pub audit: AuditLog,
     pub upstream: UpstreamSetting,
     pub limits: RequestLimits,
@@ -88,7 +88,6 @@ pub struct ServiceSettings<'a> {
 pub struct Components {
     pub host: Host,
     pub consensus: Consensus,
-    pub vault: Arc<Vault>,
     pub audit: AuditLog,
     pub signer: Signer,
     pub guard: RequestGuard,
@@ -121,14 +120,7 @@ impl Components {
         let metrics = Metrics::default();
         let admission = Admission::new(limits.queue_wait, host.entropy.clone(), metrics.clone());
         let shedder = Arc::new(admission.clone());
-        let signer = Signer::start(
-            &host,
-            &consensus,
-            Arc::clone(&vault),
-            upstream,
-            shedder,
-            tasks,
-        );
+        let signer = Signer::start(&host, &consensus, vault, upstream, shedder, tasks);
         let issuer = Arc::clone(&signer.issuer);
         Self {
             svid_requests: SvidRequestHandler::new(
@@ -160,7 +152,6 @@ impl Components {
             other_epochs: OtherEpochs::default(),
             host,
             consensus,
-            vault,
             audit,
             signer,
             metrics,
@@ -281,7 +272,7 @@ impl Components {
             status: StatusReader {
                 clock: Arc::clone(&self.host.clock),
                 consensus: self.consensus.clone(),
-                vault: Arc::clone(&self.vault),
+                seal: self.signer.seal.clone(),
                 job_failures: self.job_failures.clone(),
                 other_epochs: self.other_epochs.clone(),
                 started_at,

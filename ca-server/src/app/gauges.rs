@@ -1,7 +1,6 @@
 //! Samples the values of the server's gauges.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_audit::AuditLog;
@@ -11,7 +10,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_signer::Vault;
+use mintmark_signer::SealStatus;
 use mintmark_state::rotation::{ROTATED_KINDS, replacement_deadline};
 use mintmark_state::{FederatedTrustDomain, authority_kind_name};
 use tokio_util::sync::CancellationToken;
@@ -29,7 +28,7 @@ pub struct GaugeSampler {
     pub host: Host,
     pub consensus: Consensus,
     pub audit: AuditLog,
-    pub vault: Arc<Vault>,
+    pub seal: SealStatus,
     pub push_streams: PushStreams,
     pub other_epochs: OtherEpochs,
     pub metrics: Metrics,
@@ -60,7 +59,7 @@ impl GaugeSampler {
             term: raft.term,
             applied_index: raft.applied_log_index.unwrap_or_default(),
             last_log_index: raft.last_log_index.unwrap_or_default(),
-            is_vault_sealed: self.vault.is_sealed(),
+            is_vault_sealed: self.seal.is_sealed(),
             clock_state: self.consensus.check_clock(),
             links: self.consensus.link_statistics(),
             differing_members: self.consensus.diverged_member_count(),

@@ -13,7 +13,7 @@ use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::readiness::{PendingCondition, Readiness};
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-use mintmark_signer::Vault;
+use mintmark_signer::SealStatus;
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::kek::KekError;
 use mintmark_state::rotation::ROTATED_KINDS;
@@ -36,13 +36,13 @@ fn schedule(stop: CancellationToken, period: Duration) -> PeriodicSchedule {
 
 /// Polls for a missing KEK and unseals the vault when it appears. A wrong KEK is sent to `fatal_errors`.
 pub async fn unseal_when_kek_appears(
-    vault: Arc<Vault>,
+    seal: SealStatus,
     disk: Arc<dyn Disk>,
     rotation: AuthorityRotation,
     fatal_errors: mpsc::Sender<KekError>,
     stop: CancellationToken,
 ) {
-    if !vault.is_sealed() {
+    if !seal.is_sealed() {
         return;
     }
     tracing::warn!(
@@ -51,7 +51,7 @@ pub async fn unseal_when_kek_appears(
     );
     let mut schedule = schedule(stop, CHECK_INTERVAL);
     while schedule.next().await {
-        match vault.try_unseal(disk.as_ref()) {
+        match seal.try_unseal(disk.as_ref()) {
             Ok(false) => {}
             Ok(true) => {
                 tracing::info!("the key-encryption key is there: this server is unsealed");

@@ -38,7 +38,7 @@ pub struct ServerStartup {
     pub(super) config: Arc<Config>,
     pub(super) identity_files: IdentityFiles,
     pub(super) peer_key: PeerKey,
-    pub(super) vault: Arc<Vault>,
+    pub(super) vault: Box<Vault>,
     pub(super) peers: PeerTls,
     pub(super) listeners: Listeners,
     pub(super) tasks: Tasks,
@@ -64,13 +64,12 @@ impl ServerStartup {
         let peer_key = place.peer_key()?;
         let peers = PeerTls::new(Arc::clone(&host.clock))?;
         let config = Arc::new(config);
-        let vault = Arc::new(vault);
         Ok(Self {
             host,
             config,
             identity_files: place,
             peer_key,
-            vault,
+            vault: Box::new(vault),
             peers,
             listeners,
             tasks,

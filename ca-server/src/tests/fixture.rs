@@ -162,7 +162,7 @@ impl TestServer {
         let resources = ServerResources {
             host,
             consensus,
-            vault: Arc::new(vault),
+            vault,
             audit,
             upstream: UpstreamSetting::Unset,
 

@@ -8,7 +8,7 @@ use mintmark_identity::clock::{Clock, Timestamp};
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_runtime::hardening::open_files_max;
 use mintmark_runtime::job_failures::JobFailures;
-use mintmark_signer::Vault;
+use mintmark_signer::SealStatus;
 
 use super::responses::{self, LocalStatus};
 use crate::cluster::format;
@@ -20,7 +20,7 @@ use crate::health;
 pub struct StatusReader {
     pub clock: Arc<dyn Clock>,
     pub consensus: Consensus,
-    pub vault: Arc<Vault>,
+    pub seal: SealStatus,
     pub job_failures: JobFailures,
     pub other_epochs: OtherEpochs,
     /// When this process started.
@@ -40,7 +40,7 @@ impl StatusReader {
         let healths = consensus.member_health();
         let own = LocalStatus {
             node_id: consensus.node_id(),
-            sealed: self.vault.is_sealed(),
+            sealed: self.seal.is_sealed(),
             clock: consensus.check_clock(),
             health: health::with_current_figures(consensus, healths.own_health()),
             health_of_others: healths.other_members_health(),

@@ -84,8 +84,10 @@ impl PodCluster {
             incarnation: vec![number; INCARNATION_LENGTH],
             peer_address: format!("{name}:8082"),
             api_address: format!("{name}:8081"),
-            // Any will do, as long as it is one.
-            vault_public_key: context.vault.public_key().as_bytes().to_vec(),
+            // Any valid key will do.
+            vault_public_key: context
+                .consensus
+                .read(|state| state.server(1).unwrap().vault_public_key.clone()),
             format: u32::MAX,
         };
         let caller = Caller::anonymous("a pod".to_owned());

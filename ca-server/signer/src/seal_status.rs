@@ -1,0 +1,29 @@
+//! The handle that reports whether the server is sealed, and unseals it.
+//!
+//! Services and jobs hold this instead of the [`Vault`], from which they could start a signer of their own.
+
+use std::sync::Arc;
+
+use mintmark_runtime::disk::Disk;
+
+use crate::vault::Vault;
+use crate::vault::kek::KekError;
+
+#[derive(Debug, Clone)]
+pub struct SealStatus(pub(crate) Arc<Vault>);
+
+impl SealStatus {
+    /// Returns true if the KEK is missing.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.0.is_sealed()
+    }
+
+    /// Tries to load the KEK again, and returns true if the server is now unsealed.
+    ///
+    /// # Errors
+    /// If a KEK is now present but wrong.
+    pub fn try_unseal(&self, disk: &dyn Disk) -> Result<bool, KekError> {
+        self.0.try_unseal(disk)
+    }
+}
