@@ -117,7 +117,7 @@ pub enum AssertionError {
     #[error("the signature was made on another page")]
     OriginMismatch,
     /// The authenticator did not perform user verification.
-    #[error("the authenticator did not ask for a PIN, a finger or a face")]
+    #[error("the authenticator did not perform user verification (PIN or biometric)")]
     UserNotVerified,
     /// The signature does not verify with this key.
     #[error("the signature is not one of this authenticator")]

@@ -71,7 +71,7 @@ impl PolicyEvaluator {
         self.evaluate(&query).await.map(drop)
     }
 
-    /// Reslots the policy's verdict on each event.
+    /// Returns the policy's verdict on each event.
     ///
     /// # Errors
     /// If the child process fails or the policy has an error.

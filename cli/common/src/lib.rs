@@ -5,25 +5,25 @@
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
-pub mod browser;
-pub mod context;
-pub mod duration;
-pub mod exit_message;
-pub mod hidden_input;
-pub mod output;
-pub mod short_ids;
-pub mod time_format;
-pub mod daemon_role;
-pub mod post_quantum;
 pub mod agent_presence;
+pub mod browser;
 pub mod bundle;
 pub mod certificates;
+pub mod context;
+pub mod daemon_role;
+pub mod duration;
+pub mod exit_message;
 pub mod expiring;
 pub mod explain;
 pub mod federation;
+pub mod hidden_input;
 pub mod invitation;
 pub mod join_token;
 pub mod local_selectors;
 pub mod oidc;
+pub mod output;
+pub mod post_quantum;
 pub mod selector_typos;
+pub mod short_ids;
 pub mod spiffe_id;
+pub mod time_format;

@@ -47,7 +47,7 @@ pub enum ProviderError {
         reason: String,
     },
     /// The provider returned an invalid response.
-    #[error("the identity provider {issuer} answers nonsense: {reason}")]
+    #[error("the identity provider {issuer} returned an invalid response: {reason}")]
     InvalidAnswer {
         issuer: String,
         /// Why the response is invalid.
