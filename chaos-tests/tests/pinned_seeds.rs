@@ -7,6 +7,10 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::thread;
 
+use chaos_tests::sim::partner::FIRST_PARTNER_SEED;
+use chaos_tests::sim::plan::SimulationPlan;
+use chaos_tests::sim::run::run;
+
 /// Seed 101: server 2 had not applied an entry yet that server 1 had acknowledged, and told an operator
 /// who wanted to change it that there is none. Now it confirms with the quorum before it says so
 /// (`ca_server::api::entry`).
@@ -181,4 +185,15 @@ fn pinned_seeds_hold_every_property() {
             scope.spawn(run_some);
         }
     });
+}
+
+#[test]
+fn a_partner_that_only_polls_follows_a_rotation_and_the_removal_of_a_server() {
+    for seed in [FIRST_PARTNER_SEED, FIRST_PARTNER_SEED + 1] {
+        let outcome = run(&SimulationPlan::from_seed(seed).without_faults());
+        assert!(outcome.violation.is_none(), "{:?}", outcome.violation);
+        let polls = outcome.trace.iter();
+        let polls = polls.filter(|line| line.contains("polls server-"));
+        assert!(polls.count() > 3, "seed {seed}");
+    }
 }

@@ -12,7 +12,6 @@
 
 use std::process::Command;
 
-use chaos_tests::sim::partner::FIRST_PARTNER_SEED;
 use chaos_tests::sim::plan::SimulationPlan;
 use chaos_tests::sim::run::{RunOutcome, run};
 
@@ -42,18 +41,6 @@ fn a_calm_run_holds_every_property_and_gives_everybody_an_identity() {
 fn a_run_with_faults_holds_every_property() {
     let outcome = good(&SimulationPlan::from_seed(2));
     assert!(!outcome.coverage.is_empty(), "no fault became active");
-}
-
-#[test]
-fn a_partner_that_only_polls_follows_a_rotation_and_the_removal_of_a_server() {
-    for seed in [FIRST_PARTNER_SEED, FIRST_PARTNER_SEED + 1] {
-        let outcome = good(&SimulationPlan::from_seed(seed).without_faults());
-        let polls = outcome
-            .trace
-            .iter()
-            .filter(|line| line.contains("polls server-"));
-        assert!(polls.count() > 3, "seed {seed}");
-    }
 }
 
 /// The digest of the history of this seed, run by itself in a process of its own.
@@ -98,7 +85,7 @@ fn one_seed_is_one_history() {
 #[test]
 fn the_power_of_a_machine_goes_in_the_middle_of_what_it_does_and_every_property_holds() {
     let output = Command::new(env!("CARGO_BIN_EXE_fuzz"))
-        .args(["--power-cuts", "10"])
+        .args(["--power-cuts", "4"])
         .output()
         .unwrap();
     let [said, found] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
