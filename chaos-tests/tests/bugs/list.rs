@@ -43,7 +43,7 @@ const TAKEN_BACK: &str = "what is taken back is gone within a second";
 
 #[rustfmt::skip]
 /// All of them.
-pub const BUGS: [Bug; 34] = [
+pub const BUGS: [Bug; 33] = [
     // The log, and what is made of it.
     bug("log-not-synced", "Log entries are acknowledged without a sync.",
         &[EQUAL_STATE, NO_PROCESS_ENDS, HEALS, LEADERS_HAVE_ALL], 1),
@@ -68,8 +68,6 @@ pub const BUGS: [Bug; 34] = [
         &["banned agents get nothing", AS_REGISTERED], 19),
     bug("deletion-ignored", "The state accepts what is asked for by an entry that was deleted.",
         &[DELETED], 10),
-    bug("revision-ignored", "The state accepts what is asked for by a revision of an entry that is not the present one.",
-        &[DELETED], 1),
     bug("token-not-consumed", "The key that consumes a join token is remembered neither with the token nor with the agent.",
         &["a token admits one key"], 3),
     // Only some seeds have secrets.
@@ -149,6 +147,9 @@ const RESTORED_HISTORY: &str =
 
 #[rustfmt::skip]
 pub const GUARD_BUGS: &[GuardBug] = &[
+    // An update must fall between an intent's preparation and its commit, which few seeds achieve.
+    guard_bug("revision-ignored", "The state accepts an intent that was prepared from an outdated revision of an entry.",
+        "issuance::an_intent_made_from_an_outdated_entry_is_stale_and_leaves_nothing"),
     // Formats.
     guard_bug("request-hides-format", "A request can carry an action that the cluster's format does not allow.",
         "commands::a_request_needs_the_format_of_its_action"),
