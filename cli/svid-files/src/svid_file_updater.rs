@@ -108,7 +108,7 @@ impl<'a> SvidFileUpdater<'a> {
     ///
     /// # Errors
     ///
-    /// Returns that error. Also fails if the first write does, unless [`Self::retry_first_write`] is set.
+    /// Returns that error. Also fails if the first write does, unless `retry_first_write` is set.
     pub async fn run(mut self, mut events: Watch<X509Context>) -> Result<(), Failure> {
         let mut again: Option<Instant> = None;
         loop {

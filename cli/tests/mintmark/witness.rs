@@ -145,9 +145,14 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
     let mut cosigned = 0;
     for round in 0..8_u64 {
         let witness = Witness::start(folder.path(), &log);
+        let (report_cosignature, first_cosignature) = std::sync::mpsc::channel();
         let killer = {
             let id = witness.child.id().to_string();
             std::thread::spawn(move || {
+                // On a busy machine, even the longest delay may end before the first response.
+                if round % 2 == 1 {
+                    let _ = first_cosignature.recv();
+                }
                 std::thread::sleep(std::time::Duration::from_millis(20 + round * 17));
                 Command::new("kill").args(["-s", "KILL", &id]).status()
             })
@@ -165,6 +170,7 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
                     );
                     cosigned = log.frontier.size();
                     old = cosigned;
+                    let _ = report_cosignature.send(());
                 }
                 Some((409, kind, body)) => {
                     assert_eq!(kind, "text/x.tlog.size");
@@ -175,6 +181,7 @@ fn a_witness_that_is_killed_at_any_moment_never_goes_back() {
                 None => break,
             }
         }
+        drop(report_cosignature);
         assert!(killer.join().unwrap().unwrap().success());
     }
     assert!(cosigned > 0, "nothing was cosigned before a kill");

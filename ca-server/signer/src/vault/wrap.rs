@@ -66,7 +66,7 @@ impl VaultPublicKey {
     /// Validates the length and encoding.
     ///
     /// # Errors
-    /// [`WrapError::MalformedPublicKey`] if either is invalid.
+    /// If either is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, WrapError> {
         if bytes.len() != PUBLIC_KEY_BYTES {
             return Err(WrapError::MalformedPublicKey);
