@@ -91,9 +91,10 @@ fn the_bundle_file_follows_the_authorities_also_without_the_first_server() {
         let fetched = dev.run(&["x509", "fetch", "--write", files, "-o", "json"]);
         let svids: serde_json::Value = serde_json::from_slice(&fetched.stdout).ok()?;
         let verified = dev.run(&verify).status.success();
-        (svids[0]["authority_id"] != authority && verified).then_some(())
+        // After a slow start, the first bundle may already have contained the next authority.
+        let has_changed = std::fs::read(&endpoints.bundle).unwrap() != at_first;
+        (svids[0]["authority_id"] != authority && verified && has_changed).then_some(())
     });
-    assert_ne!(std::fs::read(&endpoints.bundle).unwrap(), at_first);
 }
 
 #[test]

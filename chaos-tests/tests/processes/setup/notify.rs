@@ -12,24 +12,32 @@ use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use super::PATIENCE;
 
 /// The end of a service manager at which daemons tell how they are.
-struct Manager(UnixDatagram);
+struct Manager(std::sync::mpsc::Receiver<String>);
 
 impl Manager {
     fn new(path: &Path) -> Self {
         let socket = UnixDatagram::bind(path).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        Self(socket)
+        let (sender, messages) = std::sync::mpsc::channel();
+        // The kernel may queue only ten datagrams. Unless they are read at once, as systemd does, the daemon drops later ones.
+        std::thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let Ok(length) = socket.recv(&mut buffer) {
+                let message = String::from_utf8(buffer[..length].to_vec()).unwrap();
+                if sender.send(message).is_err() {
+                    return;
+                }
+            }
+        });
+        Self(messages)
     }
 
     /// The next message that has this line; those before it may be anything but these.
     fn hears(&self, line: &str, not_before: &[&str]) -> String {
-        let mut buffer = [0; 4096];
+        let began = std::time::Instant::now();
         loop {
-            let length = self
-                .0
-                .recv(&mut buffer)
-                .unwrap_or_else(|e| panic!("no {line}: {e}"));
-            let message = String::from_utf8(buffer[..length].to_vec()).unwrap();
+            assert!(began.elapsed() < PATIENCE, "no {line}");
+            let message = self.0.recv_timeout(PATIENCE);
+            let message = message.unwrap_or_else(|e| panic!("no {line}: {e}"));
             let has = |line: &str| message.lines().any(|one| one.starts_with(line));
             if has(line) {
                 return message;
@@ -89,12 +97,8 @@ fn a_service_manager_hears_when_a_daemon_is_ready_reloads_lives_and_stops() {
     }
     // A daemon that hangs gives no sign of life.
     send_signal(agent.pid(), "STOP");
-    agent_manager
-        .0
-        .set_read_timeout(Some(Duration::from_millis(600)))
-        .unwrap();
-    while agent_manager.0.recv(&mut [0; 4096]).is_ok() {}
-    agent_manager.0.set_read_timeout(Some(PATIENCE)).unwrap();
+    let silence = Duration::from_millis(600);
+    while agent_manager.0.recv_timeout(silence).is_ok() {}
     send_signal(agent.pid(), "CONT");
     agent_manager.hears("WATCHDOG=1", &[]);
 
