@@ -230,7 +230,8 @@ fn start_cluster_jobs(
     let consensus = || server.consensus.clone();
     let rotation = || server.signer.rotation.clone();
     let stop = || server.serving.cancellation_token();
-    let job = watch_upstream(rotation(), server.job_failures.clone(), stop());
+    let data_dir = config.data_dir.clone();
+    let job = watch_upstream(rotation(), server.job_failures.clone(), data_dir, stop());
     tasks.spawn("upstream authority", job);
     let (host, files) = (server.host.clone(), Arc::clone(identity_files));
     let job = update_peer_credentials(host, consensus(), files, peers.clone(), stop());

@@ -71,7 +71,7 @@ fn no_handshake_fails_from_self_signed_through_three_upstreams_and_back() {
         site.wait_for_no_finding();
         traffic.assert_unbroken("to an RSA key on disk");
 
-        // A leader that still has the old configuration does not move the cluster back.
+        // A leader that still has the old configuration does not move the cluster back, even after a restart.
         let vault = Vault::start(Counterpart::OpenBao);
         let table = site.vault_table(&vault);
         for server in SERVERS.into_iter().filter(|server| *server != stale) {
@@ -81,6 +81,7 @@ fn no_handshake_fails_from_self_signed_through_three_upstreams_and_back() {
         site.elect(|leader| leader != stale);
         site.wait_for_root("bao");
         let under_vault = site.active();
+        site.restart(&stale);
         site.elect(|leader| leader == stale);
         assert_eq!(site.wait_for_finding("did not sign")["about"], stale);
         site.wait_until_only_active_remains();

@@ -8,6 +8,7 @@
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
 mod error;
+mod history;
 mod offline;
 mod pinned;
 mod request;

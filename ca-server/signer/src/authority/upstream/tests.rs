@@ -106,7 +106,7 @@ impl Server {
         test.apply(Body::RaiseFormat(RaiseFormat { format })).await;
         let (rotation, failures) = (test.signer.rotation.clone(), JobFailures::default());
         let stop = test.tasks.cancellation_token();
-        let job = watch::watch_upstream(rotation, failures.clone(), stop);
+        let job = watch::watch_upstream(rotation, failures.clone(), "/".into(), stop);
         test.tasks.spawn("upstream", job);
         Self { test, failures }
     }

@@ -6,6 +6,7 @@
 //! key has to be replaced. A new authority goes through the normal rotation, so it does not sign before relying parties
 //! can verify it.
 
+use std::path::PathBuf;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use mintmark_state::{FORMAT_EPOCHS, State};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::history::UpstreamHistory;
 use super::{Pinned, UpstreamCause, UpstreamError, UpstreamSetting};
 use crate::authority::rotation::{
     AuthorityRotation, FOLLOWER_TAKEOVER_DELAY, RotationError, RotationJob,
@@ -33,6 +35,8 @@ use crate::authority::rotation::{
 
 /// How often the pinned files and the state are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a starting server checks whether its state is current, during the first interval.
+const START_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a follower waits between two attempts at a remote upstream.
 const FOLLOWER_RETRY_DELAY: Duration = Duration::from_mins(5);
 /// Warn when the upstream certificate has this much time left, or this fraction of its lifetime if that is less.
@@ -62,6 +66,7 @@ impl AuthorityRotation {
 pub async fn watch_upstream(
     rotation: AuthorityRotation,
     job_failures: JobFailures,
+    data_dir: PathBuf,
     token: CancellationToken,
 ) {
     let waker = rotation.0.upstream_waker.clone();
@@ -70,10 +75,18 @@ pub async fn watch_upstream(
         job: &rotation.0,
         job_failures,
         pinned: None,
+        history: UpstreamHistory::load(&*rotation.0.host.disk, &data_dir),
         was_in_effect: false,
         retry: None,
         failure: None,
     };
+    // The first check can conclude little from an old state, and the second is a whole interval away.
+    let catch_up = tokio::time::timeout(CHECK_INTERVAL, async {
+        while !watch.is_current() {
+            tokio::time::sleep(START_INTERVAL).await;
+        }
+    });
+    token.run_until_cancelled(catch_up).await;
     while schedule.next().await {
         if token.run_until_cancelled(watch.run()).await == Some(true) {
             rotation.run_now();
@@ -194,6 +207,7 @@ struct Watch<'a> {
     job_failures: JobFailures,
     /// The pins as last read successfully.
     pinned: Option<Pinned>,
+    history: UpstreamHistory,
     /// Whether the active authority has matched this configuration. If the cluster has moved on since, another server
     /// has a newer one, and this server does not move the cluster back.
     was_in_effect: bool,
@@ -230,7 +244,7 @@ impl Watch<'_> {
         };
         let usable = pinned.check_can_sign(situation.hybrid, situation.now);
         if self.pinned.as_ref() != Some(&pinned) {
-            (self.pinned, self.was_in_effect, self.retry) = (Some(pinned), false, None);
+            (self.pinned, self.retry) = (Some(pinned), None);
         }
         usable
     }
@@ -283,13 +297,19 @@ impl Watch<'_> {
         }
     }
 
+    /// A server that is catching up may see an authority that the cluster left long ago.
+    fn is_current(&self) -> bool {
+        let age = self.job.consensus.state_age();
+        age.is_some_and(|age| age < CHECK_INTERVAL)
+    }
+
     async fn prepare_if_due(&mut self, situation: &Situation) -> bool {
         let job = self.job;
-        // A server that is catching up may see an authority that the cluster left long ago.
-        let age = job.consensus.state_age();
-        let is_current = age.is_some_and(|age| age < CHECK_INTERVAL);
+        let is_current = self.is_current();
         let active = situation.active.as_ref();
-        self.was_in_effect |= is_current && active.is_some_and(|active| self.matches(active));
+        let is_in_effect = is_current && active.is_some_and(|active| self.matches(active));
+        let config = (&job.upstream, self.pinned.as_ref());
+        self.was_in_effect = self.history.update(&*job.host.disk, config, is_in_effect);
         let Some((first_delay, spacing)) = self.attempt_delays(situation) else {
             (self.retry, self.failure) = (None, None);
             return false;
