@@ -240,7 +240,10 @@ impl AgentSvidManager {
                     // Expiry is not a failure: resume immediately instead of renewing.
                     Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
-                        self.server_refusal.set(failure.refusal_reason());
+                        // A timeout says nothing about an earlier refusal, which only a success clears.
+                        if let Some(reason) = failure.refusal_reason() {
+                            self.server_refusal.set(Some(reason));
+                        }
                         let draw = draw_u64(self.host.entropy.as_ref());
                         let Some(pause) = attempts.pause_after(step, failure, draw)? else {
                             // The bundle may be too old to verify the servers, so fetch a new one now.

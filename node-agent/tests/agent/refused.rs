@@ -60,6 +60,15 @@ async fn an_agent_that_servers_have_forgotten_serves_on_and_returns_by_itself() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outage_does_not_hide_the_last_refusal() {
+    let (mut bed, agent, _) = forgotten().await;
+    bed.stop_server().await;
+    tokio::time::sleep(HOUR / 4).await;
+    let refusal = agent.server_refusal_message().unwrap();
+    assert!(refusal.contains("MM-2013"), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_a_refused_agent_suggests_gives_the_machine_its_name_back() {
     let (bed, agent, _) = forgotten().await;
     let refusal = agent.server_refusal_message().unwrap();
