@@ -9,6 +9,10 @@
 #
 # It needs curl or wget, and minisign or OpenSSL 3 to check the signature.
 set -eu
+# With CDPATH, `cd` prints its target and may choose another directory.
+unset CDPATH
+# Services run the binary as other users, who must be able to execute it but not to replace it.
+umask 022
 
 stop() {
   printf 'install.sh: ' >&2
@@ -18,6 +22,13 @@ stop() {
 has() { command -v "$1" >/dev/null 2>&1; }
 openssl_can_check() {
   has openssl && openssl pkeyutl -help 2>&1 | grep -q rawin && openssl dgst -blake2b512 /dev/null >/dev/null 2>&1
+}
+
+# cloud-init and systemd units start scripts without HOME.
+home_directory() {
+  uid=$(id -u)
+  { getent passwd "$uid" || cat /etc/passwd; } 2>/dev/null |
+    sed -n "s/^[^:]*:[^:]*:$uid:[^:]*:[^:]*:\([^:]*\):.*/\1/p" | head -n 1
 }
 
 fetch() {
@@ -65,12 +76,18 @@ esac
 has minisign || openssl_can_check ||
   stop 'nothing here can check the signature: install minisign, or OpenSSL 3 or later'
 
-bin=${MINTMARK_BIN:-$HOME/.local/bin}
-mkdir -p "$bin"
-bin=$(cd "$bin" && pwd)
+bin=${MINTMARK_BIN-}
+if [ -z "$bin" ]; then
+  home=${HOME:-$(home_directory)}
+  [ -n "$home" ] || stop 'HOME is not set and this user has no home directory: set MINTMARK_BIN to the directory to install into'
+  bin=$home/.local/bin
+fi
+{ mkdir -p -- "$bin" && [ -w "$bin" ]; } || stop "cannot write to $bin: set MINTMARK_BIN to a writable directory"
+bin=$(cd -- "$bin" && pwd)
 work=$(mktemp -d)
+cd -- "$work"
+work=$PWD
 trap 'rm -rf "$work"' EXIT
-cd "$work"
 
 fetch SHA256SUMS
 fetch SHA256SUMS.minisig
@@ -87,16 +104,21 @@ tar -xzf "$archive"
 for program in mintmark-pkcs11 mintmark; do
   [ -e "$program" ] || continue
   cp "$program" "$bin/.$program.new"
+  chmod 755 "$bin/.$program.new"
   mv "$bin/.$program.new" "$bin/$program"
 done
 "$bin/mintmark" version
-case :$PATH: in
-  *":$bin:"*) next=mintmark ;;
-  *)
-    echo
-    echo "Your shell does not find it yet:  export PATH=\"$bin:\$PATH\""
-    next=$bin/mintmark
-    ;;
-esac
+found=$(command -v mintmark) || found=
+next=$bin/mintmark
+# shellcheck disable=SC3013 # dash, bash and busybox all have -ef, which sees through symbolic links.
+if [ -z "$found" ]; then
+  echo
+  echo "Your shell does not find it yet:  export PATH=\"$bin:\$PATH\""
+elif [ "$found" -ef "$bin/mintmark" ]; then
+  next=mintmark
+else
+  printf '\n%s\n' "warning: $found comes first on PATH, so \`mintmark\` does not run the version that was just installed." >&2
+  echo "Remove it, or run:  export PATH=\"$bin:\$PATH\"" >&2
+fi
 echo
 echo "Try it:  $next dev"

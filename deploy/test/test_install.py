@@ -14,7 +14,7 @@ import unittest.mock
 from real import DEPLOY, installed, run
 
 ARCHIVE = f"mintmark-{os.uname().machine}.tar.gz"
-APPLETS = "cat cp grep gunzip gzip head mkdir mktemp mv rm sed sh sha256sum tail tar tr uname wc wget".split()
+APPLETS = "cat chmod cp grep gunzip gzip head id mkdir mktemp mv rm sed sh sha256sum tail tar tr uname wc wget".split()
 
 
 class Release(http.server.SimpleHTTPRequestHandler):
@@ -59,7 +59,7 @@ class Install(unittest.TestCase):
         (self.release / "SHA256SUMS").write_text(run("sha256sum", ARCHIVE, cwd=self.release))
         run("minisign", "-S", "-s", self.folder / "maintainers", "-m", self.release / "SHA256SUMS")
 
-    def install(self, *key, checker="openssl", **environment):
+    def install(self, *key, checker="openssl", umask=0o022, **environment):
         """What a user without rights sees; and the program is there if, and only if, the script succeeded."""
         if checker:
             (self.tools / checker).unlink(missing_ok=True)
@@ -70,7 +70,8 @@ class Install(unittest.TestCase):
         if nobody:
             os.chown(self.home, 65534, 65534)
         environment = {"PATH": str(self.tools), "HOME": str(self.home), **environment}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, **nobody)
+        environment = {name: value for name, value in environment.items() if value is not None}
+        done = subprocess.run(command, env=environment, cwd=self.home, umask=umask, capture_output=True, text=True, timeout=60, **nobody)
         self.assertEqual(done.returncode == 0, (self.home / ".local/bin/mintmark").exists(), done)
         return done.returncode, done.stdout + done.stderr
 
@@ -123,6 +124,51 @@ class Install(unittest.TestCase):
             with self.subTest(file), unittest.mock.patch.object(Release, "broken", (file,)):
                 self.assertEqual(self.install(self.key)[0], 1)
         self.assertEqual(self.install(self.key)[0], 0)
+
+    def script(self, path, text):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(f"#!/bin/sh\n{text}\n")
+        path.chmod(0o755)
+
+    def test_without_home_the_user_database_names_the_directory(self):
+        self.script(self.tools / "getent", 'echo "user:x:$2:1:::/bin/sh"')
+        code, says = self.install(self.key, HOME=None)
+        self.assertEqual(code, 1, says)
+        self.assertIn("set MINTMARK_BIN", says)
+        self.script(self.tools / "getent", f'echo "user:x:$2:1::{self.home}:/bin/sh"')
+        for home in (None, ""):
+            code, says = self.install(self.key, HOME=home)
+            self.assertEqual(code, 0, says)
+
+    def test_a_directory_that_is_not_writable_is_named(self):
+        code, says = self.install(self.key, MINTMARK_BIN="/proc/bin")
+        self.assertEqual(code, 1, says)
+        self.assertIn("cannot write to /proc/bin", says)
+
+    def test_cdpath_does_not_redirect_a_relative_directory(self):
+        (self.folder / "decoy/.local/bin").mkdir(parents=True)
+        code, says = self.install(self.key, MINTMARK_BIN=".local/bin", CDPATH=f"{self.folder}/decoy:.", HOME=None)
+        self.assertEqual(code, 0, says)
+
+    def test_the_modes_do_not_depend_on_the_umask(self):
+        for umask in (0o000, 0o077, 0o777):
+            with self.subTest(oct(umask)):
+                code, says = self.install(self.key, umask=umask)
+                self.assertEqual(code, 0, says)
+                for path in (".local", ".local/bin", ".local/bin/mintmark"):
+                    self.assertEqual((self.home / path).stat().st_mode & 0o777, 0o755, path)
+                shutil.rmtree(self.home / ".local")
+
+    def test_another_mintmark_that_comes_first_on_path_is_reported(self):
+        old, new, link = self.folder / "old", self.home / ".local/bin", self.folder / "link"
+        self.script(old / "mintmark", "echo 0.1")
+        link.symlink_to(new)
+        for path, is_shadowed in ((f"{old}:{new}", True), (old, True), (f"{new}/:{old}", False), (f"{link}:{old}", False)):
+            with self.subTest(path):
+                code, says = self.install(self.key, PATH=f"{self.tools}:{path}")
+                self.assertEqual(code, 0, says)
+                self.assertEqual(f"warning: {old}/mintmark comes first on PATH" in says, is_shadowed, says)
+                self.assertIn(f"Try it:  {new}/mintmark dev" if is_shadowed else "Try it:  mintmark dev", says)
 
     def test_a_machine_that_can_check_nothing_is_told_what_to_install(self):
         code, says = self.install(self.key, checker=None)
