@@ -284,7 +284,8 @@ refusals! {
     235 UnboundEntry unbound_entry(issuer, needed)
         "tokens of {issuer} are made for others too, so the entry needs one of the selectors {needed}";
     236 Invalid foreign_selector(selector, known)
-        "no token of this issuer has the selector {selector}; its selectors are {known}";
+        "no token of this issuer has the selector {selector}; its selectors are {known} \
+         (those that a release adds are available after `mintmark cluster finish-upgrade`)";
     237 TokenSpent token_spent() "this token was exchanged already, and each counts once";
     238 Limit spent_tokens_full(limit)
         "{limit} tokens were exchanged that have not expired yet";
