@@ -79,6 +79,7 @@ impl SimMachine {
             entropy: Arc::new(SeededEntropy::new(self.0.seed).fork(&purpose)),
             network: Arc::new(SimNetwork::new(&self.0.name, sockets, disk.clone())),
             disk: Arc::new(disk.clone()),
+            outbound: Arc::default(),
         }
     }
 }
