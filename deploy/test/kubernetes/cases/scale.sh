@@ -11,5 +11,5 @@ rm -r "${folder:?}/${volume:?}"/*
 kubectl -n mintmark delete pod ca-server-1
 kubectl -n mintmark rollout status statefulset/ca-server --timeout=300s
 answers vote 3
-is_alone() { [ "$(ask cluster status | grep -c 'ca-server-1')" = 1 ]; }
+is_alone() { [ "$(ask cluster status | grep -c 'ca-server-1 at ')" = 1 ]; }
 answers is_alone
