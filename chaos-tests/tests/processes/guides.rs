@@ -140,7 +140,7 @@ fn programs_get_a_secret_as_the_guide_says() {
     reader.follows(SECRETS, "Replace it");
     assert_eq!(reader.follows(SECRETS, "Use it"), [second, second]);
     let shown = reader.follows(SECRETS, "Who may do what");
-    assert_eq!(shown[0], format!("{second}\n"));
+    assert_eq!(shown[0], second);
     let known = reader.dev.json(&["secret", "get", "db-password"]);
     assert_eq!(
         (&known["owner"], &known["rotate_every_seconds"]),

@@ -21,6 +21,23 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const FIRST: &str = "hunter2-first-value-of-the-secret";
 const SECOND: &str = "hunter2-second-value-of-the-secret";
 
+/// Runs a command on a terminal, types the first argument at the prompt, and prints the exit code and the screen. Input
+/// that the command leaves for the shell is an error.
+const TERMINAL: &str = r#"
+import os, pty, select, subprocess, sys, tty
+ours, theirs = pty.openpty()
+child = subprocess.Popen(sys.argv[2:], stdin=theirs, stdout=theirs, stderr=theirs)
+screen, keys = b'', os.fsencode(sys.argv[1])
+while child.poll() is None or select.select([ours], [], [], 0)[0]:
+    if select.select([ours], [], [], 0.02)[0]:
+        screen += os.read(ours, 4096)
+    while keys and b'not shown' in screen:
+        keys = keys[os.write(ours, keys):]
+tty.setraw(theirs, tty.TCSANOW)
+assert not select.select([theirs], [], [], 0)[0]
+print(child.returncode, screen.decode())
+"#;
+
 /// A cluster, and a folder for values, which is none of the cluster's.
 struct WorkloadSecretTest {
     dev: DevCluster,
@@ -46,6 +63,19 @@ impl WorkloadSecretTest {
     fn allow(&self, name: &str) {
         let id = self.dev.endpoints().workload_spiffe_id;
         self.dev.json(&["secret", "allow", name, &id]);
+    }
+
+    /// Runs a line that must succeed, and returns its stdout and stderr.
+    fn shell(&self, line: &str) -> String {
+        Machine::at(self.dev.directory()).runs(&format!("exec 2>&1; {line}"))
+    }
+
+    fn on_terminal(&self, arguments: &str, keys: &str) -> String {
+        let mut python = Machine::at(self.dev.directory()).shell(&format!(
+            r#"python3 -c "$TERMINAL" "$KEYS" mintmark {arguments}"#
+        ));
+        let python = python.env("TERMINAL", TERMINAL).env("KEYS", keys);
+        printed(&python.output().unwrap())
     }
 
     fn run_shell(&self, secret: &[&str], script: &str) -> Output {
@@ -105,7 +135,7 @@ fn a_program_finds_its_secret_until_somebody_takes_it_back() {
     let ended = test.run_shell(&in_variable, "exit 7");
     assert_eq!(ended.status.code(), Some(7), "{ended:?}");
     let read = test.dev.run(&["secret", "get", "db", "--value"]);
-    assert_eq!(printed(&read), format!("{FIRST}\n"));
+    assert_eq!(printed(&read), FIRST);
     let leaves = test.dev.run(&["audit", "list", "--action", "secret.*"]);
     let leaves = printed(&leaves);
     for action in ["create", "allow", "release", "read"] {
@@ -170,9 +200,76 @@ fn a_command_says_what_is_wrong_with_a_secret() {
         ("KEY=bao:database/creds/app", "#password"),
         ("KEY=bao:database/creds/app#password", "MM-3752"),
     ] {
-        let refused = test.run_shell(&["--secret", secret], "true");
+        let mut run = test.dev.command(&["run", "--secret", secret, "--", "true"]);
+        let run = run.env_remove("VAULT_ADDR").env_remove("BAO_ADDR");
+        let refused = run.output().unwrap();
         assert!(error(&refused).contains(says), "{secret}: {refused:?}");
     }
+    // These share the cluster, which takes longer to start than they take to run.
+    check_that_values_arrive_unchanged(&test);
+    check_advice(&test);
+    check_the_terminal(&test);
+}
+
+fn check_that_values_arrive_unchanged(test: &WorkloadSecretTest) {
+    let file = test.folder.path().join("value");
+    for (input, flags, value) in [
+        (&b"first\nsecond\n"[..], "", &b"first\nsecond\n"[..]),
+        (b"\xef\xbb\xbfline\r\n", "", b"line"),
+        (b"line\n", "--raw", b"line\n"),
+        (b"\x1b[31m\xff\r\n", "", b"\x1b[31m\xff\r\n"),
+    ] {
+        std::fs::write(&file, input).unwrap();
+        let path = file.display();
+        test.shell(&format!("cat {path} | mintmark secret rotate key {flags}"));
+        let read = test.dev.run(&["secret", "get", "key", "--value"]);
+        assert_eq!(read.stdout, value, "{read:?}");
+        let both = ["--secret", "V=key", "--secret-file", "F=key"];
+        let received = test.run_shell(&both, r#"printf %s "$V"; cat "$F""#);
+        assert_eq!(received.stdout, value.repeat(2), "{received:?}");
+        let is_warned = String::from_utf8_lossy(&received.stderr).contains("not UTF-8");
+        assert_eq!(is_warned, value.contains(&0xff), "{received:?}");
+    }
+}
+
+fn check_advice(test: &WorkloadSecretTest) {
+    for (line, code, advice) in [
+        ("put key </dev/zero", "MM-3880", "longer than"),
+        ("put key </dev/null", "MM-3880", "empty"),
+        ("put key", "MM-1204", "next: choose another name"),
+        ("allow kye development-user", "MM-1203", "secret list"),
+        ("set key", "MM-3881", "`mintmark secret rotate key < FILE`"),
+    ] {
+        let said = test.shell(&format!("! echo a | mintmark secret {line}"));
+        assert!(said.contains(code) && said.contains(advice), "{said}");
+    }
+    let said = test.shell("echo a | mintmark secret set key --owner me");
+    assert!(said.contains("ignores standard input"), "{said}");
+}
+
+fn check_the_terminal(test: &WorkloadSecretTest) {
+    let shown = test.on_terminal("secret get key --value", "");
+    assert!(
+        shown.starts_with("2 ") && shown.contains("MM-3882"),
+        "{shown}"
+    );
+    let typed = test.on_terminal("secret rotate key", "typo\x15hunter3\x7f2\r");
+    assert!(
+        typed.starts_with("0 ") && !typed.contains("hunter"),
+        "{typed}"
+    );
+    for (keys, why) in [
+        ("hunter\rsecond line", "more than one line"),
+        ("hunter\x1b[D\r", "control character"),
+    ] {
+        let refused = test.on_terminal("secret rotate key", keys);
+        assert!(
+            refused.starts_with("2 ") && refused.contains(why),
+            "{refused}"
+        );
+    }
+    let shown = test.on_terminal("secret get key --value", "");
+    assert_eq!(shown, "0 hunter2\r\n\n");
 }
 
 #[test]

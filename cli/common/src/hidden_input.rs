@@ -5,53 +5,107 @@
 use std::io::{self, Read as _};
 
 use mintmark_client::notice::print_note;
-use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use nix::sys::termios::{
+    LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr,
+};
 use zeroize::Zeroizing;
 
 /// Ctrl-C and Ctrl-D.
 const CANCEL_KEYS: [u8; 2] = [3, 4];
 /// The bytes that terminals send for backspace.
 const BACKSPACE: [u8; 2] = [8, 127];
+/// Ctrl-U.
+const ERASE_LINE: u8 = 21;
+/// Input that follows Enter within this many tenths of a second is part of the same paste.
+const PASTE_GAP: u8 = 2;
+/// A rejected paste is read until it pauses for this many tenths of a second. The shell would execute the rest.
+const PASTE_END: u8 = 10;
 
 /// Prompts for a line of at most `length_max` bytes.
 pub fn prompt_hidden(label: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
-    print_note(&format!("{label}, which is not shown:"));
-    HiddenInput::begin()?.line(length_max)
+    HiddenInput::begin(label)?.line(length_max)
+}
+
+/// Prompts like [`prompt_hidden`], but fails if the line is probably not what the user meant: it is the start of a
+/// longer paste, or has the control characters of an editing key.
+pub fn prompt_single_line(label: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
+    let input = HiddenInput::begin(label)?;
+    let line = input.line(length_max)?;
+    let starts_pem_block = line.starts_with("-----BEGIN ") && !line.contains("-----END ");
+    if input.discard_until_pause(PASTE_GAP)? || starts_pem_block {
+        input.discard_until_pause(PASTE_END)?;
+        return Err(io::Error::other("the input has more than one line"));
+    }
+    if line.contains(|c: char| c.is_control() && c != '\t') {
+        let why = "the input has a control character, for example from an arrow key";
+        return Err(io::Error::other(why));
+    }
+    Ok(line)
 }
 
 /// A guard that disables terminal echo until dropped.
-struct HiddenInput(nix::sys::termios::Termios);
+struct HiddenInput(Termios);
 
 impl HiddenInput {
-    fn begin() -> io::Result<Self> {
-        let before = tcgetattr(io::stdin())?;
-        let mut quiet = before.clone();
+    /// Shows the prompt last, because switching echo off discards earlier input.
+    fn begin(label: &str) -> io::Result<Self> {
+        let input = Self(tcgetattr(io::stdin())?);
+        input.set_mode(SetArg::TCSAFLUSH, None)?;
+        print_note(&format!("{label}, which is not shown:"));
+        Ok(input)
+    }
+
+    /// Disables echo. With a timeout in tenths of a second, a read returns no bytes once it has passed.
+    fn set_mode(&self, when: SetArg, timeout: Option<u8>) -> io::Result<()> {
+        let mut quiet = self.0.clone();
         // Receive Ctrl-C as a character, so that the terminal can be restored.
         let shown = LocalFlags::ECHO | LocalFlags::ICANON | LocalFlags::ISIG;
         quiet.local_flags.remove(shown);
-        tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &quiet)?;
-        Ok(Self(before))
+        quiet.control_chars[SpecialCharacterIndices::VMIN as usize] = timeout.is_none().into();
+        quiet.control_chars[SpecialCharacterIndices::VTIME as usize] = timeout.unwrap_or(0);
+        Ok(tcsetattr(io::stdin(), when, &quiet)?)
     }
 
     fn line(&self, length_max: usize) -> io::Result<Zeroizing<String>> {
         let mut line = Zeroizing::new(Vec::with_capacity(length_max));
-        for byte in io::stdin().lock().bytes() {
-            match byte? {
+        loop {
+            match next_byte()?.ok_or(io::ErrorKind::UnexpectedEof)? {
                 b'\n' | b'\r' => break,
-                byte if CANCEL_KEYS.contains(&byte) => {
-                    return Err(io::ErrorKind::Interrupted.into());
-                }
+                ERASE_LINE => line.clear(),
                 byte if BACKSPACE.contains(&byte) => {
                     // Remove a whole UTF-8 character: continuation bytes start with the bits 10.
                     while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
                 }
-                _ if line.len() == length_max => return Err(io::ErrorKind::FileTooLarge.into()),
+                _ if line.len() == length_max => {
+                    self.discard_until_pause(PASTE_END)?;
+                    let why = format!("the input is longer than {length_max} bytes");
+                    return Err(io::Error::other(why));
+                }
                 byte => line.push(byte),
             }
         }
-        let text = std::str::from_utf8(&line);
-        let text = text.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        let Ok(text) = std::str::from_utf8(&line) else {
+            self.discard_until_pause(PASTE_END)?;
+            return Err(io::Error::other("the input is not UTF-8"));
+        };
         Ok(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Reads until the input pauses, and returns true if it had more than whitespace.
+    fn discard_until_pause(&self, tenths: u8) -> io::Result<bool> {
+        self.set_mode(SetArg::TCSANOW, Some(tenths))?;
+        let mut has_text = false;
+        while let Some(byte) = next_byte()? {
+            has_text |= !byte.is_ascii_whitespace();
+        }
+        Ok(has_text)
+    }
+}
+
+fn next_byte() -> io::Result<Option<u8>> {
+    match io::stdin().lock().bytes().next().transpose()? {
+        Some(byte) if CANCEL_KEYS.contains(&byte) => Err(io::ErrorKind::Interrupted.into()),
+        byte => Ok(byte),
     }
 }
 

@@ -3,8 +3,8 @@
 //! Values are read from a file or standard input, never from the command line, where other users could see them. `run`
 //! passes secrets to a command.
 
-use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
+mod value;
+
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -12,15 +12,15 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
-use mintmark_cli_common::hidden_input::prompt_hidden;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::context::decode_text;
+use mintmark_client::error_index::find_error_code;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
-use mintmark_governance::workload_secret::{SECRET_VALUE_MAX, SecretName};
+use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::validity::DurationText;
@@ -29,6 +29,7 @@ use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use tonic::transport::Channel;
 
+use self::value::{SecretValueArgs, is_input_redirected, print_value};
 use super::entry::resolve_entry_id;
 
 /// Subcommands of `mintmark secret`.
@@ -36,11 +37,13 @@ use super::entry::resolve_entry_id;
 pub enum SecretCommand {
     /// Store a new secret.
     #[command(after_help = "\
-The value is read from standard input, or from --file. A line break at its end does not count.
+The value is read from standard input or --file. A single line of text is stored without its line break.
+Anything else, such as an SSH key or binary data, is stored unchanged.
 No workload can read it until you allow an entry.
 
 Examples:
   mintmark secret put db-password < password.txt
+  head -c 32 /dev/urandom | mintmark secret put session-key --raw
   mintmark secret put stripe-key --file key.txt --scope /acme --owner 'team payments' --rotate-every 90d
   mintmark secret allow db-password spiffe://example.org/web")]
     Put {
@@ -65,7 +68,7 @@ Examples:
     Get {
         /// Secret name.
         name: SecretName,
-        /// Print only the value.
+        /// Print only the value. A pipe or file receives exactly the stored bytes.
         #[arg(long)]
         value: bool,
     },
@@ -85,9 +88,11 @@ Examples:
         value: SecretValueArgs,
     },
     /// Change the owner or rotation period of a secret.
-    #[command(
-        after_help = "Example:\n  mintmark secret set db-password --owner 'team payments' --rotate-every 90d"
-    )]
+    #[command(after_help = "\
+To change the value, use `mintmark secret rotate`.
+
+Example:
+  mintmark secret set db-password --owner 'team payments' --rotate-every 90d")]
     Set {
         /// Secret name.
         name: SecretName,
@@ -112,35 +117,6 @@ Examples:
     Withdraw(SecretEntryArgs),
 }
 
-/// The source of a secret's value.
-#[derive(Debug, Args)]
-pub struct SecretValueArgs {
-    /// Read the value from a file, or - for standard input.
-    #[arg(long, default_value = "-", value_name = "FILE")]
-    file: PathBuf,
-}
-
-/// Strips the unintended trailing newline that editors and `echo` add to a value.
-impl SecretValueArgs {
-    fn read(&self, context: &Context) -> Result<Vec<u8>, Failure> {
-        if self.file != Path::new("-") || !std::io::stdin().is_terminal() {
-            return Ok(without_last_line_break(context.read(&self.file)?));
-        }
-        let typed = prompt_hidden("Type the value", SECRET_VALUE_MAX);
-        let typed = typed.map_err(|error| {
-            Failure::new("MM-3004", Exit::Usage, "there is no value").with_cause(&error)
-        })?;
-        Ok(typed.as_bytes().to_vec())
-    }
-}
-
-fn without_last_line_break(mut value: Vec<u8>) -> Vec<u8> {
-    if value.pop_if(|last| *last == b'\n').is_some() {
-        value.pop_if(|last| *last == b'\r');
-    }
-    value
-}
-
 /// Flags that set a secret's metadata.
 #[derive(Debug, Args)]
 pub struct SecretDetailsArgs {
@@ -150,6 +126,25 @@ pub struct SecretDetailsArgs {
     /// Rotation period, such as 90d. An alert fires when rotation is overdue.
     #[arg(long, value_name = "DURATION")]
     rotate_every: Option<Seconds>,
+}
+
+impl SecretDetailsArgs {
+    /// Catches `secret set NAME < FILE`, which stores a value in other tools.
+    fn check_change(&self, name: &SecretName) -> Result<(), Failure> {
+        let rotate = format!("`mintmark secret rotate {name} < FILE`");
+        if self.owner.is_none() && self.rotate_every.is_none() {
+            let what = "`secret set` changes only the owner and the rotation period";
+            return Err(Failure::new("MM-3881", Exit::Usage, what).with_next_step(format!(
+                "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret put {name} < FILE`"
+            )));
+        }
+        if is_input_redirected() {
+            print_note(&format!(
+                "note: `secret set` ignores standard input; {rotate} replaces the value"
+            ));
+        }
+        Ok(())
+    }
 }
 
 /// A secret and an entry.
@@ -192,10 +187,27 @@ fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure>
 }
 
 pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failure> {
+    execute(command, context).await.map_err(with_secret_advice)
+}
+
+/// Replaces the general advice for a missing or duplicate resource, which does not mention secrets.
+fn with_secret_advice(failure: Failure) -> Failure {
+    match find_error_code(failure.reason()) {
+        Some("MM-1203") => failure.with_next_step(
+            "`mintmark secret list -o wide` shows the secrets with their entries, and `mintmark entry list` all entries",
+        ),
+        Some("MM-1204") => failure
+            .with_next_step("choose another name, or replace the value with `mintmark secret rotate`"),
+        _ => failure,
+    }
+}
+
+async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failure> {
     let new = match &command {
         SecretCommand::Put { value, .. } | SecretCommand::Rotate { value, .. } => {
             value.read(context)?
         }
+        SecretCommand::Set { name, about } => about.check_change(name).map(|()| Vec::new())?,
         _ => Vec::new(),
     };
     let channel = context.args.connect_server(&context.host).await?;
@@ -288,7 +300,7 @@ async fn show(
     let found = found.ok_or_else(|| {
         let status = tonic::Status::not_found(format!("there is no secret {name}"));
         Failure::from_status("show the secret", &status)
-            .with_next_step("see which there are with `mintmark secret list`")
+            .with_next_step("list the secrets with `mintmark secret list`")
     })?;
     print(Some(found), context)
 }
@@ -313,28 +325,12 @@ async fn read_value(
             "base64": STANDARD.encode(&read.value);
         });
     }
-    let text = decode_text(Path::new("the value"), &read.value);
-    let text =
-        text.map_err(|failure| failure.with_next_step("add -o json, which has it in base64"))?;
-    context.output.print_raw(&text)
+    print_value(&read.value, context)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn one_line_break_at_the_end_of_a_value_does_not_count() {
-        for (written, meant) in [
-            ("hunter2", "hunter2"),
-            ("hunter2\n", "hunter2"),
-            ("hunter2\r\n", "hunter2"),
-            ("a\nb\n\n", "a\nb\n"),
-        ] {
-            let value = without_last_line_break(written.as_bytes().to_vec());
-            assert_eq!(value, meant.as_bytes());
-        }
-    }
 
     #[test]
     fn a_secret_without_a_period_is_never_due() {
