@@ -4,22 +4,20 @@
 //! login is repeated, and a fixed token is renewed, in the course of a request.
 
 use std::fmt;
-use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Response, StatusCode};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
 use mintmark_runtime::Host;
 use mintmark_runtime::environment::Environment;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_runtime::http::address::WebAddress;
-use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
-use mintmark_runtime::tls::web::WebTrust;
+use mintmark_runtime::http::client::HttpError;
+use mintmark_runtime::http::vault::VaultApi;
+use mintmark_runtime::http::web::{Retries, WebClient, WebError};
+use rustls_pki_types::CertificateDer;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -34,8 +32,6 @@ use crate::{ErrorKind, KeyServiceError};
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for several hundred versions of an ML-DSA key.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
-/// A standby redirects to the active node, which may have just stepped down.
-const REDIRECTS_MAX: usize = 2;
 /// Minimum time between two renewals of a fixed token.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Time before a rejected AppRole secret is sent again. By default, five failures that are less than 15 minutes apart
@@ -100,8 +96,9 @@ impl VaultClient {
         let connection = config
             .resolve(environment)
             .map_err(|detail| KeyServiceError::new(ErrorKind::Misconfigured, subject, detail))?;
+        let address = connection.address.to_string();
         Ok(Self {
-            name: format!("{subject} at {}", connection.base),
+            name: format!("{subject} at {}", address.trim_end_matches('/')),
             host: host.clone(),
             connection,
             session: Mutex::default(),
@@ -245,98 +242,60 @@ impl VaultClient {
         Ok(header)
     }
 
-    /// Sends a request, and follows a standby's redirect.
+    /// Sends a request once: callers retry with their own deadlines, and a repeated login counts towards a lockout.
     async fn send(
         &self,
         path: &str,
         body: Option<&Value>,
         token: Option<&HeaderValue>,
     ) -> Result<Response<Bytes>, KeyServiceError> {
-        let address = format!("{}/v1/{path}", self.connection.base).parse();
-        let mut address: WebAddress =
-            address.map_err(|error| self.error(ErrorKind::Misconfigured, error))?;
-        for _ in 0..=REDIRECTS_MAX {
-            let response = self.exchange(&address, body, token).await?;
-            if response.status() != StatusCode::TEMPORARY_REDIRECT {
-                return Ok(response);
-            }
-            let location = response.headers().get(header::LOCATION);
-            let location = location.and_then(|value| value.to_str().ok());
-            let location = location.unwrap_or_default();
-            let next = location.parse::<WebAddress>().ok();
-            address = next
-                .filter(|next| next.is_https() || !address.is_https())
-                .ok_or_else(|| {
-                    let detail = format!("it redirects to {location:?}, which is not an https:// URL; check its `api_addr`");
-                    self.error(ErrorKind::InvalidResponse, detail)
-                })?;
-        }
-        Err(self.error(ErrorKind::Unavailable, "every node redirects to another"))
-    }
-
-    async fn exchange(
-        &self,
-        address: &WebAddress,
-        body: Option<&Value>,
-        token: Option<&HeaderValue>,
-    ) -> Result<Response<Bytes>, KeyServiceError> {
-        let trust = address.is_https().then(|| self.trust()).transpose()?;
-        let target =
-            web_dial_target(&self.host, address.host_and_port(), trust).map_err(|error| {
-                let detail = format!("no usable CA certificates ({error}); check `ca_file`");
-                self.error(ErrorKind::Misconfigured, detail)
-            })?;
-        let client = HttpClient {
-            network: Arc::clone(&self.host.network),
-            target,
-            timeout: TIMEOUT,
-            response_bytes_max: RESPONSE_BYTES_MAX,
+        let api = VaultApi {
+            web: WebClient {
+                host: self.host.clone(),
+                timeout: TIMEOUT,
+                response_bytes_max: RESPONSE_BYTES_MAX,
+            },
+            address: self.connection.address.clone(),
+            namespace: self.connection.namespace.clone(),
+            roots: self.roots()?,
         };
-        let mut request = Request::builder()
-            .method(body.map_or(Method::GET, |_| Method::POST))
-            .uri(address.path())
-            .header(header::CONTENT_TYPE, "application/json")
-            // Vault Proxy can require this header as a defence against request forgery.
-            .header("x-vault-request", "true");
-        if let Some(token) = token {
-            request = request.header("x-vault-token", token);
-        }
-        if let Some(namespace) = &self.connection.namespace {
-            request = request.header("x-vault-namespace", namespace);
-        }
-        let body =
-            body.map(|body| Bytes::from_owner(Zeroizing::new(body.to_string().into_bytes())));
-        let request = request.body(body.unwrap_or_default());
-        let request = request.map_err(|error| self.error(ErrorKind::Misconfigured, error))?;
-        client.send(request).await.map_err(|error| {
+        let response = api.send(path, body, token, Retries::NONE).await;
+        response.map_err(|error| {
             let detail = describe_with_causes(&error);
             match error {
-                HttpError::Connect { source, .. } if source.kind() == io::ErrorKind::InvalidData => {
-                    let hint = "the server needs TLS 1.3 and a certificate for this address from a CA in `ca_file`";
-                    self.error(ErrorKind::Misconfigured, format!("{detail} ({hint})"))
+                WebError::Redirect { .. } => {
+                    let detail = format!("{detail}; check its `api_addr`");
+                    self.error(ErrorKind::InvalidResponse, detail)
                 }
-                HttpError::TooLong { .. } => self.error(ErrorKind::InvalidResponse, detail),
-                _ => self.error(ErrorKind::Unavailable, detail),
+                WebError::Http(HttpError::TooLong { .. }) => {
+                    self.error(ErrorKind::InvalidResponse, detail)
+                }
+                // Standbys redirect to each other during an election.
+                WebError::TooManyRedirects { .. } => self.error(ErrorKind::Unavailable, detail),
+                _ if error.is_temporary() => self.error(ErrorKind::Unavailable, detail),
+                _ => {
+                    let detail = format!("{detail} (check `address` and `ca_file`)");
+                    self.error(ErrorKind::Misconfigured, detail)
+                }
             }
         })
     }
 
-    fn trust(&self) -> Result<WebTrust, KeyServiceError> {
+    fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>, KeyServiceError> {
         let Some(path) = &self.connection.ca_file else {
-            return Ok(system_web_trust(&self.host));
+            return Ok(None);
         };
-        let unusable = |error: &dyn fmt::Display| {
-            let detail = format!("cannot read {}: {error}", path.display());
-            self.error(ErrorKind::Misconfigured, detail)
-        };
-        let content = self
-            .host
-            .disk
-            .read(path)
-            .map_err(|error| unusable(&error))?;
-        Ok(WebTrust {
-            roots: pem::parse_certificates(&content).map_err(|error| unusable(&error))?,
-            ..WebTrust::default()
-        })
+        let content = self.host.disk.read(path).map_err(|e| e.to_string());
+        let roots =
+            content.and_then(|pem| pem::parse_certificates(&pem).map_err(|e| e.to_string()));
+        match roots {
+            Ok(roots) => Ok(Some(roots)),
+            // With plain HTTP, the file matters only if a standby redirects to HTTPS.
+            Err(_) if !self.connection.address.is_https() => Ok(Some(Vec::new())),
+            Err(error) => {
+                let detail = format!("cannot read {}: {error}", path.display());
+                Err(self.error(ErrorKind::Misconfigured, detail))
+            }
+        }
     }
 }

@@ -63,8 +63,7 @@ pub(super) struct Login {
 }
 
 pub(super) struct Connection {
-    /// The URL without a trailing slash.
-    pub base: String,
+    pub address: WebAddress,
     pub namespace: Option<HeaderValue>,
     pub ca_file: Option<PathBuf>,
     pub credentials: Credentials,
@@ -81,11 +80,12 @@ impl ConnectionConfig {
             return Err("the address must not have a query".to_owned());
         }
         let namespace = setting(self.namespace, environment, "NAMESPACE")?
+            .filter(|namespace| namespace != "/")
             .map(|namespace| checked_path("namespace", &namespace))
             .transpose()?
             .and_then(|namespace| namespace.parse().ok());
         Ok(Connection {
-            base: parsed.to_string().trim_end_matches('/').to_owned(),
+            address: parsed,
             namespace,
             ca_file: setting(self.ca_file, environment, "CACERT")?,
             credentials,

@@ -3,7 +3,7 @@
 //! The status is often misleading: a retired key version is reported with 500. So the message is examined first.
 
 use http::StatusCode;
-use serde::Deserialize;
+use mintmark_runtime::http::vault::response_messages;
 use serde::de::DeserializeOwned;
 
 use crate::{ErrorKind, KeyServiceError};
@@ -32,11 +32,6 @@ const MESSAGES: [(&str, ErrorKind); 17] = [
     ("could not decode", ErrorKind::InvalidCiphertext),
 ];
 
-#[derive(Deserialize)]
-struct Rejection {
-    errors: Vec<String>,
-}
-
 /// Parses the response to a request for `path`. `name` is for the error.
 ///
 /// # Errors
@@ -54,15 +49,19 @@ pub fn parse_response<T: DeserializeOwned>(
             KeyServiceError::new(ErrorKind::InvalidResponse, name, detail)
         });
     }
-    let message = serde_json::from_slice::<Rejection>(body).map_or_else(
-        |_| String::from_utf8_lossy(body).into_owned(),
-        |rejection| rejection.errors.join("; "),
-    );
+    let text = String::from_utf8_lossy(body);
+    // A load balancer responds in plain text or HTML.
+    let message = match text.starts_with('{') {
+        true => response_messages(body).join(", "),
+        false => text.to_string(),
+    };
     let known = MESSAGES.iter().find(|(part, _)| message.contains(part));
     let kind = match (known, status.as_u16()) {
         (Some((_, kind)), _) => *kind,
         // A policy's denial comes in a list, "1 error occurred: …". The bare form means an unknown token.
-        (None, 403) if message == "permission denied" => ErrorKind::WrongCredentials,
+        (None, 403) if message == "permission denied" && !text.contains("occurred:") => {
+            ErrorKind::WrongCredentials
+        }
         (None, 401) => ErrorKind::WrongCredentials,
         (None, 403) => ErrorKind::PermissionDenied,
         (None, 404) => ErrorKind::KeyNotFound,
@@ -70,8 +69,6 @@ pub fn parse_response<T: DeserializeOwned>(
         (None, 408 | 412 | 429 | 472 | 473 | 500..) => ErrorKind::Unavailable,
         (None, _) => ErrorKind::InvalidResponse,
     };
-    let message = message.rsplit("occurred:").next().unwrap_or_default();
-    let message = message.replace("\n\t* ", "\n").trim().replace('\n', ", ");
     let detail = format!("{path} returned {}: {message}", status.as_u16());
     let detail = detail.trim_end_matches([':', ' ']);
     Err(KeyServiceError::new(kind, name, detail))
