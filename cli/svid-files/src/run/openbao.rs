@@ -1,96 +1,81 @@
-//! Reads secrets from an OpenBao or Vault server that trusts this process's identity (`mintmark oidc setup openbao`).
+//! Reads secrets from a Vault or OpenBao server that trusts this process's identity (`mintmark oidc setup`).
 //!
 //! The process logs in with a JWT-SVID and needs no other credential. Its leases are renewed while the command runs and
-//! revoked when it exits. Responses are never printed, apart from their error messages.
+//! revoked when it exits. Of a response, only errors, warnings and field names are printed.
+
+mod lease;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use clap::Args;
-use futures_util::future::join_all;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use futures_util::future::{join, join_all};
+use http::{HeaderValue, StatusCode};
 use mintmark_cli_common::certificates::read_certificates;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::oidc::role_name;
-use mintmark_cli_common::output::RetryWarnings;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::workload_api::{self, workload_api_failure};
 use mintmark_identity::secret::SecretBytes;
-use mintmark_runtime::http::address::WebAddress;
-use mintmark_runtime::http::client::HttpClient;
-use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
-use mintmark_runtime::tls::web::WebTrust;
+use mintmark_runtime::environment::Environment;
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::http::vault::{VaultApi, response_messages};
+use mintmark_runtime::http::web::{Retries, WebClient};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
+
+use self::lease::Lease;
+pub use self::settings::OpenBaoArgs;
+use self::settings::misconfigured;
+use super::secret_binding::Product;
 
 /// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
-const ANSWER_MAX: usize = 1024 * 1024;
-/// The session token header in both OpenBao and Vault.
-const TOKEN_HEADER: &str = "x-vault-token";
-const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Flags for connecting to OpenBao or Vault.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "OpenBao or Vault")]
-pub struct OpenBaoArgs {
-    /// Server URL.
-    #[arg(long, value_name = "URL", env = "BAO_ADDR")]
-    bao_address: Option<WebAddress>,
-    /// PEM file of CA certificates for verifying the server (default: the system trust store).
-    #[arg(long, value_name = "FILE", env = "BAO_CACERT")]
-    bao_ca: Option<PathBuf>,
-    /// Mount path of the auth method that trusts this cluster, as configured by `mintmark oidc setup openbao`.
-    #[arg(long, value_name = "PATH", default_value = "spiffe")]
-    bao_mount: String,
-    /// Role to log in with (default: derived from the SPIFFE ID path, such as shop-web for /shop/web).
-    #[arg(long, value_name = "NAME")]
-    bao_role: Option<String>,
-    /// Audience required by the role.
-    #[arg(long, value_name = "AUDIENCE", default_value = "openbao")]
-    bao_audience: String,
-}
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
+/// Covers a short election. A repeated read may create a second credential, which is revoked with the token.
+const RETRIES: Retries = Retries {
+    attempts: 5,
+    within: HTTP_TIMEOUT,
+};
+/// Pauses while a performance standby responds with 412, because the login has not reached it yet.
+const REPLICATION_PAUSES_MS: [u64; 3] = [250, 750, 2000];
 
 /// The response to a login or token renewal.
 #[derive(Deserialize)]
-struct LoginAnswer {
+struct LoginResponse {
     auth: Login,
 }
 
 #[derive(Deserialize)]
 struct Login {
     client_token: String,
-    #[serde(default)]
-    lease_duration: u64,
-    #[serde(default)]
-    renewable: bool,
+    #[serde(flatten)]
+    lease: Lease,
 }
 
 /// The response to reading a path.
 #[derive(Deserialize)]
 struct SecretResponse {
-    #[serde(default)]
-    lease_id: String,
-    #[serde(default)]
-    lease_duration: u64,
-    #[serde(default)]
-    renewable: bool,
+    #[serde(flatten)]
+    lease: Lease,
     data: Map<String, Value>,
 }
 
 impl SecretResponse {
-    /// Returns a field. The versioned KV engine nests the stored fields under `data`, next to `metadata`.
-    fn field(&self, name: &str) -> Option<SecretBytes> {
-        let stored = match (self.data.get("data"), self.data.get("metadata")) {
+    /// The versioned KV engine nests the stored fields under `data`, next to `metadata`.
+    fn fields(&self) -> &Map<String, Value> {
+        match (self.data.get("data"), self.data.get("metadata")) {
             (Some(Value::Object(stored)), Some(_)) => stored,
             _ => &self.data,
-        };
-        let text = match stored.get(name)? {
+        }
+    }
+
+    fn field(&self, name: &str) -> Option<SecretBytes> {
+        let text = match self.fields().get(name)? {
             Value::String(text) => text.clone(),
             Value::Null => return None,
             other => other.to_string(),
@@ -99,301 +84,334 @@ impl SecretResponse {
     }
 }
 
-/// A lease that expires unless renewed.
-#[derive(Debug, Clone)]
-struct Lease {
-    /// Empty for the session token itself.
-    id: String,
-    /// Description for messages.
-    what: String,
-    left: Duration,
-}
-
 /// An authenticated session with a server.
 pub struct OpenBaoSession {
-    server: OpenBaoServer,
+    server: Server,
     token: HeaderValue,
-    leases: Vec<Lease>,
+    login: Lease,
+    has_expired: AtomicBool,
     /// Responses by path, cached so that all fields of a dynamic credential come from the same request.
     read: BTreeMap<String, SecretResponse>,
 }
 
-struct OpenBaoServer {
-    address: WebAddress,
-    client: HttpClient,
-}
-
 impl OpenBaoSession {
-    pub async fn log_in(args: &OpenBaoArgs, context: &Context) -> Result<Self, Failure> {
-        let server = OpenBaoServer::from_args(args, context)?;
-        let audience = [args.bao_audience.clone()];
+    /// Logs in to the one server that all references to `products` share.
+    pub async fn log_in(
+        args: &OpenBaoArgs,
+        products: &[Product],
+        context: &Context,
+    ) -> Result<Self, Failure> {
+        let server = Server::new(args, products, context)?;
+        let audiences = args.audiences(products);
         let mut client = workload_api::client(&context.args, &context.host).await?;
-        let svids = client.fetch_jwt(&audience, None).await;
+        let svids = client.fetch_jwt(&audiences, None).await;
         let svids = svids.map_err(|e| workload_api_failure("fetch a JWT-SVID", &e))?;
         let Some(svid) = svids.into_iter().next() else {
-            let what = "the agent gave no JWT-SVID";
+            let what = "the agent returned no JWT-SVID";
             return Err(Failure::new("MM-3752", Exit::Failure, what));
         };
         let own_name = role_name(&svid.spiffe_id);
-        let role = args.bao_role.as_deref().unwrap_or(&own_name);
-        let path = format!("auth/{}/login", args.bao_mount.trim_matches('/'));
-        let login = json!({ "role": role, "jwt": svid.token });
+        let role = args.role.as_deref().unwrap_or(&own_name);
+        let mount = args.mount.trim_matches('/');
+        let path = format!("auth/{mount}/login");
         let operation = format!("log in as {role}");
-        let answer = server.send(Method::POST, &path, &login, None);
-        let answer = answer
-            .await
-            .map_err(|failure| failure.why_not(&operation))?;
-        let LoginAnswer { auth } = parse(&answer, &operation)?;
+        let body = json!({ "role": role, "jwt": svid.token });
+        let response = server.request(&path, Some(&body), None).await;
+        let LoginResponse { auth } = response.map_err(|rejection| {
+            let failure = server.failure(&operation, &rejection);
+            if !matches!(rejection.exit, Exit::Denied | Exit::NotFound) {
+                return failure;
+            }
+            failure.with_next_step(format!(
+                "check the namespace, the mount ({mount}), the role and the audience ({}), or set them with the --vault-* flags. \
+                 `mintmark oidc setup {} --spiffe-id {}` prints the server's configuration",
+                audiences.join(", "),
+                server.product.keyword(),
+                svid.spiffe_id
+            ))
+        })?;
         let token = HeaderValue::from_str(&auth.client_token);
-        let mut token = token.map_err(|_| unreadable(&operation))?;
+        let mut token = token.map_err(|_| server.failure(&operation, &invalid_response()))?;
         token.set_sensitive(true);
-        let own = Lease {
-            id: String::new(),
-            what: "the login".to_owned(),
-            left: Duration::from_secs(auth.lease_duration),
-        };
-        let is_renewed = auth.renewable && auth.lease_duration > 0;
         Ok(Self {
             server,
             token,
-            leases: is_renewed.then_some(own).into_iter().collect(),
+            login: auth.lease,
+            has_expired: AtomicBool::new(false),
             read: BTreeMap::new(),
         })
     }
 
     /// Reads a field of the secret at `path`.
     pub async fn read(&mut self, path: &str, field: &str) -> Result<SecretBytes, Failure> {
-        let operation = format!("read {path}");
-        if !self.read.contains_key(path) {
-            let answer = self
-                .server
-                .send(Method::GET, path, &Value::Null, Some(&self.token));
-            let answer = answer
-                .await
-                .map_err(|failure| failure.why_not(&operation))?;
-            let answer: SecretResponse = parse(&answer, &operation)?;
-            if answer.renewable && !answer.lease_id.is_empty() {
-                self.leases.push(Lease {
-                    id: answer.lease_id.clone(),
-                    what: path.to_owned(),
-                    left: Duration::from_secs(answer.lease_duration),
-                });
-            }
-            self.read.insert(path.to_owned(), answer);
-        }
-        let found = self.read.get(path).and_then(|answer| answer.field(field));
-        found.ok_or_else(|| {
-            let what = format!("{path} in OpenBao has no field {field}");
+        let response = match self.read.remove(path) {
+            Some(response) => response,
+            None => self.read_path(path).await?,
+        };
+        let response = self.read.entry(path.to_owned()).or_insert(response);
+        response.field(field).ok_or_else(|| {
+            let what = format!("{path} in {} has no field {field}", self.server);
+            let fields = response
+                .fields()
+                .iter()
+                .filter(|(_, value)| !value.is_null());
+            let names: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
             Failure::new("MM-3752", Exit::NotFound, what)
+                .with_next_step(format!("use one of its fields: {}", names.join(", ")))
         })
     }
 
-    /// Renews the session token and all leases before they expire.
+    async fn read_path(&self, path: &str) -> Result<SecretResponse, Failure> {
+        let rejection = match self.server.request(path, None, Some(&self.token)).await {
+            Ok(response) => return Ok(response),
+            Err(rejection) => rejection,
+        };
+        let failure = self.server.failure(&format!("read {path}"), &rejection);
+        if matches!(rejection.exit, Exit::Denied | Exit::NotFound)
+            && let Some(corrected) = self.kv2_path(path).await
+        {
+            let next = format!("this is a KV version 2 engine, so write the path as {corrected}");
+            return Err(failure.with_next_step(next));
+        }
+        Err(failure)
+    }
+
+    /// Returns the API path for one that is written as for `vault kv get`. Any token with access to the mount may look
+    /// it up.
+    async fn kv2_path(&self, path: &str) -> Option<String> {
+        let lookup = format!("sys/internal/ui/mounts/{path}");
+        let response = self.server.request(&lookup, None, Some(&self.token));
+        let SecretResponse { data, .. } = response.await.ok()?;
+        let mount = data.get("path")?.as_str()?;
+        let name = path.strip_prefix(mount)?;
+        let is_versioned = data.get("options")?.get("version")? == "2";
+        (is_versioned && !name.starts_with("data/")).then(|| format!("{mount}data/{name}"))
+    }
+
+    fn leases(&self) -> impl Iterator<Item = (&String, &Lease)> {
+        let leases = self.read.iter().map(|(path, read)| (path, &read.lease));
+        leases.filter(|(_, lease)| !lease.lease_id.is_empty())
+    }
+
+    /// Renews the token and all leases for as long as the server allows, and reports each expiry.
     pub async fn renew_leases(&self) -> Infallible {
-        join_all(self.leases.iter().map(|lease| self.keep_lease(lease))).await;
+        let leases = self.leases().map(|(path, one)| self.keep_lease(path, one));
+        let renewing = join(join_all(leases), std::future::pending::<()>());
+        // The server revokes all leases when their token expires.
+        tokio::select! {
+            () = self.keep_login(), if self.login.lease_duration > 0 => {}
+            _ = renewing => {}
+        }
+        self.has_expired.store(true, Ordering::Relaxed);
+        for (path, _) in self.leases() {
+            warn_expired(
+                path,
+                "the login reached its maximum TTL or could not be renewed",
+            );
+        }
         std::future::pending().await
     }
 
-    async fn keep_lease(&self, lease: &Lease) {
-        let (mut left, mut complaints) = (lease.left, RetryWarnings::default());
-        loop {
-            let pause = left
-                .saturating_mul(2)
-                .checked_div(3)
-                .unwrap_or(MIN_RENEWAL_INTERVAL);
-            tokio::time::sleep(pause.max(MIN_RENEWAL_INTERVAL)).await;
-            match self.renew(lease).await {
-                Ok(renewed) => {
-                    left = renewed;
-                    complaints.reset();
-                }
-                Err(failure) => {
-                    left = left.checked_div(3).unwrap_or_default();
-                    let then = "retrying; if this persists, restart the command, because its credentials will expire";
-                    complaints.warn_once(&failure, then);
-                }
-            }
+    async fn keep_login(&self) {
+        let renew = async || {
+            let renewed = self.post("auth/token/renew-self", json!({}), "renew the login");
+            let LoginResponse { auth } = renewed.await?;
+            Ok(auth.lease.lease_duration)
+        };
+        let what = format!("the login to {}", self.server);
+        self.login.keep(&what, renew).await;
+    }
+
+    async fn keep_lease(&self, path: &str, lease: &Lease) {
+        let operation = format!("renew {path}");
+        let renew = async || {
+            let body = json!({ "lease_id": lease.lease_id });
+            let renewed: Lease = self.post("sys/leases/renew", body, &operation).await?;
+            Ok(renewed.lease_duration)
+        };
+        if lease.lease_duration > 0 {
+            lease.keep(path, renew).await;
+            warn_expired(
+                path,
+                "the lease reached its maximum TTL or could not be renewed",
+            );
         }
     }
 
-    async fn renew(&self, lease: &Lease) -> Result<Duration, Failure> {
-        let operation = format!("renew {}", lease.what);
-        let (path, asked) = match lease.id.as_str() {
-            "" => ("auth/token/renew-self", json!({})),
-            id => ("sys/leases/renew", json!({ "lease_id": id })),
-        };
-        let answer = self
-            .server
-            .send(Method::POST, path, &asked, Some(&self.token));
-        let answer = answer
-            .await
-            .map_err(|failure| failure.why_not(&operation))?;
-        let seconds = match lease.id.as_str() {
-            "" => {
-                parse::<LoginAnswer>(&answer, &operation)?
-                    .auth
-                    .lease_duration
-            }
-            _ => {
-                #[derive(Deserialize)]
-                struct RenewedLease {
-                    lease_duration: u64,
-                }
-                parse::<RenewedLease>(&answer, &operation)?.lease_duration
-            }
-        };
-        Ok(Duration::from_secs(seconds))
+    async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Value,
+        operation: &str,
+    ) -> Result<T, Failure> {
+        let response = self.server.send(path, Some(&body), Some(&self.token));
+        let parsed = response.await.and_then(|body| parse(&body));
+        parsed.map_err(|rejection| self.server.failure(operation, &rejection))
     }
 
-    /// Revokes the session token, and with it all credentials created in the session.
+    /// Revokes the token, and with it all credentials created in the session.
     pub async fn log_out(self) {
-        let (path, nothing) = ("auth/token/revoke-self", json!({}));
-        let answer = self
-            .server
-            .send(Method::POST, path, &nothing, Some(&self.token));
-        if let Err(failure) = answer.await {
-            let failure = failure.why_not("revoke the credentials of the command");
-            print_note(&format!("{failure}\nthey expire automatically"));
+        if self.has_expired.load(Ordering::Relaxed) {
+            return;
+        }
+        let (path, body) = ("auth/token/revoke-self", json!({}));
+        if let Err(rejection) = self.server.send(path, Some(&body), Some(&self.token)).await {
+            print_note(&format!(
+                "warning: cannot revoke the login to {}, so it and its credentials last until they expire: {}",
+                self.server, rejection.reason
+            ));
         }
     }
 }
 
+fn warn_expired(path: &str, why: &str) {
+    print_note(&format!(
+        "warning[MM-3883]: the credentials from {path} have expired, because {why}; restart the command to get new ones"
+    ));
+}
+
+struct Server {
+    product: Product,
+    api: VaultApi,
+}
+
 /// A failed request, with its exit code and reason.
-struct RequestFailure {
+struct Rejection {
     exit: Exit,
     reason: String,
 }
 
-impl RequestFailure {
-    fn why_not(self, operation: &str) -> Failure {
-        let what = format!("OpenBao does not let this process {operation}");
-        let what = match self.exit {
-            Exit::Denied => what,
-            _ => format!("cannot {operation} in OpenBao"),
-        };
-        Failure::new("MM-3752", self.exit, what).with_reason(self.reason)
+impl std::fmt::Display for Server {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.product.name())?;
+        match self.api.namespace.as_ref().map(HeaderValue::as_bytes) {
+            Some(name) => write!(f, " (namespace {})", String::from_utf8_lossy(name)),
+            None => Ok(()),
+        }
     }
 }
 
-impl OpenBaoServer {
-    fn from_args(args: &OpenBaoArgs, context: &Context) -> Result<Self, Failure> {
-        let address = args.bao_address.clone().ok_or_else(|| {
-            let what = "the address of OpenBao or Vault is not set";
-            Failure::new("MM-3752", Exit::Usage, what)
-                .with_next_step("add --bao-address https://HOST:8200, or set BAO_ADDR")
-        })?;
-        let trust = match &args.bao_ca {
-            _ if !address.is_https() => None,
-            Some(file) => Some(WebTrust {
-                roots: read_certificates(file, context)?,
-                ..WebTrust::default()
-            }),
-            None => Some(system_web_trust(&context.host)),
+impl Server {
+    fn new(args: &OpenBaoArgs, products: &[Product], context: &Context) -> Result<Self, Failure> {
+        let environment = Environment::from_process();
+        let product = products.first().copied().unwrap_or(Product::OpenBao);
+        let settings = args.resolve(product, &environment)?;
+        for other in products {
+            if args.resolve(*other, &environment)? != settings {
+                let what = "the vault: and bao: references lead to different servers or namespaces";
+                return Err(misconfigured(what.to_owned())
+                    .with_reason("the VAULT_* and BAO_* variables differ")
+                    .with_next_step("nest two `mintmark run` commands, one for each server"));
+            }
+        }
+        let roots = settings
+            .ca_file
+            .map(|file| read_certificates(&file, context));
+        let roots = match roots.transpose() {
+            // With plain HTTP, the file matters only if a standby redirects to HTTPS.
+            Err(_) if !settings.address.is_https() => Some(Vec::new()),
+            roots => roots?,
         };
-        let target =
-            web_dial_target(&context.host, address.host_and_port(), trust).map_err(|error| {
-                let what = "there is no CA certificate to verify OpenBao with";
-                Failure::new("MM-3752", Exit::Usage, what)
-                    .with_cause(&error)
-                    .with_next_step("specify its CA certificate: --bao-ca FILE")
-            })?;
-        let client = HttpClient {
-            network: Arc::clone(&context.host.network),
-            target,
+        let web = WebClient {
+            host: context.host.clone(),
             timeout: HTTP_TIMEOUT,
-            response_bytes_max: ANSWER_MAX,
+            response_bytes_max: RESPONSE_BYTES_MAX,
         };
-        Ok(Self { address, client })
+        let api = VaultApi {
+            web,
+            address: settings.address,
+            namespace: settings.namespace,
+            roots,
+        };
+        Ok(Self { product, api })
     }
 
+    /// Sends a request, prints the server's warnings and parses the response.
+    async fn request<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Option<&Value>,
+        token: Option<&HeaderValue>,
+    ) -> Result<T, Rejection> {
+        let response = self.send(path, body, token).await?;
+        for warning in response_messages(&response) {
+            print_note(&format!("warning: {path} in {self}: {warning}"));
+        }
+        parse(&response)
+    }
+
+    /// Returns the body of a successful response.
     async fn send(
         &self,
-        method: Method,
         path: &str,
-        body: &Value,
+        body: Option<&Value>,
         token: Option<&HeaderValue>,
-    ) -> Result<Response<Bytes>, RequestFailure> {
-        let failed = |reason: String| RequestFailure {
-            exit: Exit::Unavailable,
-            reason,
+    ) -> Result<bytes::Bytes, Rejection> {
+        let mut pauses = REPLICATION_PAUSES_MS.into_iter();
+        let response = loop {
+            let response = Box::pin(self.api.send(path, body, token, RETRIES)).await;
+            let response = response.map_err(|error| Rejection {
+                exit: Exit::Unavailable,
+                reason: describe_with_causes(&error),
+            })?;
+            match (response.status(), pauses.next()) {
+                (StatusCode::PRECONDITION_FAILED, Some(pause)) => {
+                    tokio::time::sleep(Duration::from_millis(pause)).await;
+                }
+                _ => break response,
+            }
         };
-        let body = match body {
-            Value::Null => Bytes::new(),
-            body => body.to_string().into(),
+        let status = response.status();
+        let exit = match status.as_u16() {
+            200..300 => return Ok(response.into_body()),
+            404 => Exit::NotFound,
+            // 472 and 473: the node is a standby.
+            408 | 412 | 429 | 472 | 473 => Exit::Unavailable,
+            400..500 => Exit::Denied,
+            _ => Exit::Unavailable,
         };
-        let above = self.address.path().trim_end_matches('/');
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("{above}/v1/{path}"))
-            .header(header::CONTENT_TYPE, "application/json");
-        let request = token.into_iter().fold(request, |request, token| {
-            request.header(TOKEN_HEADER, token)
-        });
-        let request = request.body(body).map_err(|e| failed(e.to_string()))?;
-        let answer = self.client.send(request).await;
-        let answer =
-            answer.map_err(|e| failed(mintmark_runtime::error_text::describe_with_causes(&e)))?;
-        if answer.status().is_success() {
-            return Ok(answer);
+        let mut reason = response_messages(response.body()).join("; ");
+        if reason.is_empty() {
+            // For a deleted KV version, the response still has the metadata.
+            reason = match (exit, parse::<SecretResponse>(response.body())) {
+                (Exit::NotFound, Ok(_)) => "its latest version was deleted".to_owned(),
+                _ => format!("it returned {status}"),
+            };
         }
-        Err(RequestFailure {
-            exit: match answer.status() {
-                StatusCode::NOT_FOUND => Exit::NotFound,
-                status if status.is_client_error() => Exit::Denied,
-                _ => Exit::Unavailable,
-            },
-            reason: errors(&answer),
-        })
+        Err(Rejection { exit, reason })
     }
-}
 
-/// Extracts the error messages from a response.
-fn errors(answer: &Response<Bytes>) -> String {
-    #[derive(Deserialize)]
-    struct ErrorAnswer {
-        #[serde(default)]
-        errors: Vec<String>,
-    }
-    let said = serde_json::from_slice::<ErrorAnswer>(answer.body());
-    let said = said.map(|said| said.errors).unwrap_or_default();
-    // Multiple errors are formatted as a list under a heading with their count.
-    let lines = said.iter().flat_map(|error| error.lines());
-    let lines = lines.map(|line| line.trim().trim_start_matches("* "));
-    let reasons = lines.filter(|line| !line.is_empty() && !line.ends_with("occurred:"));
-    let reasons: Vec<&str> = reasons.collect();
-    match reasons.is_empty() {
-        true => format!("it returned {}", answer.status()),
-        false => reasons.join("; "),
+    fn failure(&self, operation: &str, rejection: &Rejection) -> Failure {
+        let what = match rejection.exit {
+            Exit::Denied => format!("{self} does not let this process {operation}"),
+            _ => format!("cannot {operation} in {self}"),
+        };
+        Failure::new("MM-3752", rejection.exit, what).with_reason(&rejection.reason)
     }
 }
 
 /// Parses a response, discarding serde's error because it could contain part of a secret.
-fn parse<T: for<'de> Deserialize<'de>>(
-    answer: &Response<Bytes>,
-    operation: &str,
-) -> Result<T, Failure> {
-    serde_json::from_slice(answer.body()).map_err(|_| unreadable(operation))
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Rejection> {
+    serde_json::from_slice(body).map_err(|_| invalid_response())
 }
 
-fn unreadable(operation: &str) -> Failure {
-    let what = format!("cannot {operation} in OpenBao");
-    Failure::new("MM-3752", Exit::Failure, what).with_reason("it returned an invalid response")
+fn invalid_response() -> Rejection {
+    Rejection {
+        exit: Exit::Failure,
+        reason: "it returned an invalid response".to_owned(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn answer(text: &str) -> Response<Bytes> {
-        Response::new(Bytes::copy_from_slice(text.as_bytes()))
-    }
-
     #[test]
     fn a_field_is_found_in_both_kinds_of_answers_and_never_shown() {
         let made = r#"{"lease_id": "l", "data": {"username": "u", "ttl": 7, "data": "d"}}"#;
         let stored = r#"{"data": {"data": {"username": "u"}, "metadata": {"version": 1}}}"#;
         let read = |text: &str, field: &str| {
-            let answer: SecretResponse = parse(&answer(text), "read it").unwrap();
+            let answer: SecretResponse = serde_json::from_str(text).unwrap();
             let found = answer.field(field)?;
             Some(String::from_utf8(found.expose().to_vec()).unwrap())
         };
@@ -407,18 +425,9 @@ mod tests {
         ] {
             assert_eq!(read(text, field).as_deref(), value, "{field}");
         }
-        let wrong = r#"{"data": "hunter2"}"#;
-        let refused = parse::<SecretResponse>(&answer(wrong), "read it")
+        let refused = parse::<SecretResponse>(br#"{"data": "hunter2"}"#)
             .err()
             .unwrap();
-        assert!(!refused.to_string().contains("hunter2"), "{refused}");
-    }
-
-    #[test]
-    fn the_servers_own_words_say_why_it_refuses() {
-        assert_eq!(errors(&answer(r#"{"errors": ["a", "b"]}"#)), "a; b");
-        let list = r#"{"errors": ["1 error occurred:\n\t* permission denied\n\n"]}"#;
-        assert_eq!(errors(&answer(list)), "permission denied");
-        assert_eq!(errors(&answer("<html>")), "it returned 200 OK");
+        assert!(!refused.reason.contains("hunter2"), "{}", refused.reason);
     }
 }
