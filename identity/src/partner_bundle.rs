@@ -1,11 +1,11 @@
 //! Parses the bundle that an operator supplies for a federation partner, and recognises when a new one is needed.
 
-use crate::bundle::document::SkippedKey;
+use crate::bundle::document::{SkipReason, SkippedKey};
 use crate::bundle::{Bundle, BundleCertificate};
 use crate::pem;
 use crate::trust_domain::TrustDomain;
 
-/// Parses PEM certificates or a SPIFFE bundle document, and also returns the document's unusable keys.
+/// Parses PEM certificates or a SPIFFE bundle document, and also returns the unusable keys or PEM blocks.
 ///
 /// # Errors
 /// If the text is in neither format, or has no usable keys.
@@ -31,7 +31,13 @@ pub fn parse_bundle(
         let anchor = BundleCertificate::parse(&certificate);
         bundle.x509.push(anchor.map_err(|error| error.to_string())?);
     }
-    Ok((bundle, Vec::new()))
+    let skipped = pem::skipped_blocks(text).map(|(index, label)| SkippedKey {
+        index,
+        reason: SkipReason::NotACertificate {
+            label: label.to_owned(),
+        },
+    });
+    Ok((bundle, skipped.collect()))
 }
 
 /// Returns true if a recorded problem means that retries fail until an operator supplies a new bundle or CA.

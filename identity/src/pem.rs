@@ -19,6 +19,10 @@ pub const CERTIFICATE_LABEL: &str = "CERTIFICATE";
 /// The label of a private key in PKCS#8.
 pub const PRIVATE_KEY_LABEL: &str = "PRIVATE KEY";
 
+/// The labels under which certificates are read.
+const CERTIFICATE_LABELS: [&str; 3] =
+    [CERTIFICATE_LABEL, "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
+
 /// Characters per line (RFC 7468 section 2).
 const LINE_LENGTH: usize = 64;
 
@@ -109,7 +113,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         }
         rest = after;
         let is_trusted = label == "TRUSTED CERTIFICATE";
-        if !is_trusted && !["CERTIFICATE", "X509 CERTIFICATE"].contains(&label) {
+        if !CERTIFICATE_LABELS.contains(&label) {
             continue;
         }
         let der = LENIENT_BASE64
@@ -123,6 +127,17 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         found.push(CertificateDer::from(der));
     }
     Ok(found)
+}
+
+/// Returns the zero-based position and the label of each block that [`parse_certificates`] skips.
+pub(crate) fn skipped_blocks(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let starts = text
+        .match_indices("BEGIN ")
+        .map(|(at, _)| text.split_at(at));
+    let labels = starts.filter_map(|(before, after)| Some(label(before, after)?.0));
+    labels
+        .enumerate()
+        .filter(|(_, label)| !CERTIFICATE_LABELS.contains(label))
 }
 
 /// Detects a certificate header whose dashes were mangled in copying. The same words in a comment have no dashes at

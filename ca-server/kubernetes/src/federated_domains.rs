@@ -15,9 +15,10 @@ use mintmark_identity::partner_bundle::parse_bundle;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::raft::v1::{PutFederation, Refusal, RemoveFederation, command};
+use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::kubernetes::{KubernetesClient, ObjectChange};
-use mintmark_state::{State, federation_manager};
+use mintmark_state::{State, federation_manager, limit_skipped_keys};
 use serde::Deserialize;
 
 use super::deletion_brake::DeletionBrake;
@@ -76,6 +77,8 @@ struct WantedFederation {
     endpoint: BundleEndpoint,
     /// The initial bundle.
     bundle: Option<Bundle>,
+    /// Why keys of the initial bundle were skipped.
+    skipped_keys: Vec<String>,
 }
 
 impl FederatedDomainSpec {
@@ -98,18 +101,18 @@ impl FederatedDomainSpec {
                 ));
             }
         };
-        let bundle = match self.trust_domain_bundle.as_str() {
-            "" => None,
-            text => Some(
-                parse_bundle(&trust_domain, text)
-                    .map(|(bundle, _)| bundle)
-                    .map_err(|problem| format!("trustDomainBundle: {problem}"))?,
-            ),
+        let (bundle, skipped) = match self.trust_domain_bundle.as_str() {
+            "" => (None, Vec::new()),
+            text => parse_bundle(&trust_domain, text)
+                .map(|(bundle, skipped)| (Some(bundle), skipped))
+                .map_err(|problem| format!("trustDomainBundle: {problem}"))?,
         };
+        let skipped = Vec::from_iter(skipped.iter().map(|key| describe_with_causes(key)));
         Ok(WantedFederation {
             trust_domain,
             endpoint: BundleEndpoint { url, profile },
             bundle,
+            skipped_keys: limit_skipped_keys(&skipped),
         })
     }
 }
@@ -171,7 +174,10 @@ impl FederationReconciler {
                 .and_then(|()| spec.read())
             {
                 Ok(wanted) => match *owners.entry(wanted.trust_domain.clone()).or_insert(name) {
-                    owner if owner == name => self.put(wanted).await,
+                    owner if owner == name => {
+                        let dropped = self.dropped_keys(&wanted);
+                        self.put(wanted).await.map(|()| dropped)
+                    }
                     owner => Err(format!(
                         "the older resource {owner} already federates with {}; delete one of them",
                         wanted.trust_domain
@@ -179,7 +185,10 @@ impl FederationReconciler {
                 },
                 Err(problem) => Err(problem),
             };
-            let problem = outcome.err().unwrap_or_default();
+            let (reason, problem) = match outcome {
+                Ok(dropped) => ("KeysSkipped", dropped.join("; ")),
+                Err(problem) => ("NotFederated", problem),
+            };
             let last = told.insert(resource.metadata.uid.clone(), problem.clone());
             if !problem.is_empty() && last.as_ref() != Some(&problem) {
                 let subject = EventSubject {
@@ -187,9 +196,20 @@ impl FederationReconciler {
                     kind: "ClusterFederatedTrustDomain",
                     metadata: &resource.metadata,
                 };
-                record_warning(&self.api, &subject, "NotFederated", &problem, &self.host).await;
+                record_warning(&self.api, &subject, reason, &problem, &self.host).await;
             }
         }
+    }
+
+    /// Describes the keys of the resource and of the stored bundle that workloads do not receive.
+    fn dropped_keys(&self, wanted: &WantedFederation) -> Vec<String> {
+        let own = wanted.skipped_keys.iter();
+        let own = own.map(|key| format!("trustDomainBundle: {key}"));
+        self.consensus.read(|state| {
+            let known = state.federated_domain(&wanted.trust_domain).into_iter();
+            own.chain(known.flat_map(|one| one.dropped_keys().cloned()))
+                .collect()
+        })
     }
 
     /// Ends the relationships that no resource names. An invalid resource keeps its relationship, because creating it
@@ -366,6 +386,20 @@ mod tests {
             EndpointUrl::parse("https://b.test/").unwrap()
         );
         assert_eq!(stored.bundle().unwrap().sequence, Some(30));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_skipped_key_is_an_event_on_the_resource() {
+        let cluster = TestCluster::new().await;
+        start_reconciler(&cluster);
+        let mut resource = partner_resource("https://a.test/", 1);
+        let bundle = bundle_document(1).replacen('[', r#"[{"use":"sig"},"#, 1);
+        resource["spec"]["trustDomainBundle"] = bundle.into();
+        cluster.objects.put(&format!("{PATH}/partner"), resource);
+        let warning = cluster.warning_about("partner").await;
+        assert!(warning.contains("trustDomainBundle: keys[0]"), "{warning}");
+        let count = |state: &State| state.federated_domains().count();
+        assert_eq!(cluster.server.consensus.read(count), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -70,25 +70,30 @@ impl From<Bundle> for FederatedBundle {
         let mut served = bundle.clone();
         let removed = served.remove_unportable_keys();
         let stored = Arc::new(bundle);
-        let reported = removed.iter().take(REPORTED_KEYS_MAX);
+        let removed: Vec<_> = removed.iter().map(ToString::to_string).collect();
         Self {
             served: match removed.is_empty() {
                 true => Arc::clone(&stored),
                 false => Arc::new(served),
             },
             stored,
-            unportable_keys: reported.map(ToString::to_string).collect(),
+            unportable_keys: limit_skipped_keys(&removed),
         }
     }
 }
 
-/// Truncates a report of skipped keys to what the state stores.
+/// Truncates a report of skipped keys to what the state stores. The last line then counts the omitted keys.
 #[must_use]
 pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
-    let reported = skipped_keys.iter().take(REPORTED_KEYS_MAX);
-    reported
-        .map(|key| key.chars().take(PROBLEM_MAX).collect())
-        .collect()
+    let (named, omitted) = match skipped_keys.len() > REPORTED_KEYS_MAX {
+        true => skipped_keys.split_at(REPORTED_KEYS_MAX - 1),
+        false => (skipped_keys, &[][..]),
+    };
+    let more = (!omitted.is_empty()).then(|| format!("and {} more keys", omitted.len()));
+    let named = named
+        .iter()
+        .map(|key| key.chars().take(PROBLEM_MAX).collect());
+    named.chain(more).collect()
 }
 
 impl FederatedTrustDomain {

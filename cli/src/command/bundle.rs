@@ -12,6 +12,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::pem;
 use mintmark_identity::trust_domain::TrustDomain;
 
+use super::federation::suggest_if_unknown;
+
 /// PEM label of a SubjectPublicKeyInfo (RFC 7468 section 13).
 const PUBLIC_KEY: &str = "PUBLIC KEY";
 
@@ -56,7 +58,10 @@ pub async fn run(command: BundleCommand, context: &Context) -> Result<(), Failur
     let channel = context.args.connect_server(&context.host).await?;
     let bundle = match trust_domain {
         None => fetch_bundle(channel).await?,
-        Some(other) => fetch_foreign_bundle(channel, &other).await?,
+        Some(other) => {
+            let fetched = fetch_foreign_bundle(channel.clone(), &other).await;
+            suggest_if_unknown(fetched, &other, channel).await?
+        }
     };
     match (format, context.output.format()) {
         (BundleFormat::Pem, OutputFormat::Json | OutputFormat::Yaml) => {

@@ -10,7 +10,7 @@ pub mod partners;
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::federation::list_domains;
+use mintmark_cli_common::federation::{list_domains, suggest_domain};
 use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
@@ -25,7 +25,7 @@ use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use tonic::transport::Channel;
 
 use self::accept::AcceptArgs;
-use self::document::describe;
+use self::document::{describe, key_warnings};
 use self::invitation::format_invitation;
 
 /// Subcommands of `mintmark federation`.
@@ -94,14 +94,12 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
     match command {
         FederationCommand::Invite => invite(channel, context).await,
         FederationCommand::Accept(args) => {
-            accept::run(&args, channel.clone(), context).await?;
-            show(
-                channel,
-                &args.trust_domain,
-                Consistency::Linearizable,
-                context,
-            )
-            .await
+            let name = &args.trust_domain;
+            let known = list_domains(channel.clone(), Consistency::Local).await;
+            let mut known = known.unwrap_or_default().into_iter();
+            let before = known.find(|domain| domain.trust_domain == name.as_str());
+            let warnings = accept::run(&args, channel.clone(), context).await?;
+            show_change(channel, name, before.as_ref(), warnings, context).await
         }
         FederationCommand::List(freshness) => {
             let domains = list_domains(channel, freshness.consistency).await?;
@@ -112,15 +110,19 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
         FederationCommand::Show {
             trust_domain,
             freshness,
-        } => show(channel, &trust_domain, freshness.consistency, context).await,
+        } => {
+            let domain = find(channel, &trust_domain, freshness.consistency).await?;
+            context.output.print_record(&describe(&domain))
+        }
         FederationCommand::Refresh { trust_domain } => {
             let mut client = TrustDomainClient::new(channel.clone());
             let asked = spire::RefreshBundleRequest {
                 trust_domain: trust_domain.to_string(),
             };
             let operation = format!("refresh the bundle of {trust_domain}");
-            send_request(&operation, client.refresh_bundle(asked)).await?;
-            show(channel, &trust_domain, Consistency::Linearizable, context).await
+            let refreshed = send_request(&operation, client.refresh_bundle(asked)).await;
+            suggest_if_unknown(refreshed, &trust_domain, channel.clone()).await?;
+            show_change(channel, &trust_domain, None, Vec::new(), context).await
         }
         FederationCommand::Remove { trust_domain } => remove(channel, trust_domain, context).await,
     }
@@ -151,19 +153,54 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn show(
+async fn find(
     channel: Channel,
     trust_domain: &TrustDomain,
     consistency: Consistency,
+) -> Result<wire::Domain, Failure> {
+    let mut domains = list_domains(channel.clone(), consistency)
+        .await?
+        .into_iter();
+    let found = domains.find(|domain| domain.trust_domain == trust_domain.as_str());
+    let found = found.ok_or_else(|| {
+        let what = format!("there is no federation with {trust_domain}");
+        Failure::new("MM-3660", Exit::NotFound, what)
+    });
+    suggest_if_unknown(found, trust_domain, channel).await
+}
+
+/// Suggests a federated trust domain if `result` reports that this one does not exist.
+pub async fn suggest_if_unknown<T>(
+    result: Result<T, Failure>,
+    trust_domain: &TrustDomain,
+    channel: Channel,
+) -> Result<T, Failure> {
+    match result {
+        Err(failure) if failure.exit() == Exit::NotFound => {
+            let suggestion = suggest_domain(channel, trust_domain.as_str()).await;
+            Err(failure.with_next_step(suggestion))
+        }
+        result => result,
+    }
+}
+
+/// Shows a federation after a change, and warns about keys that workloads do not receive. `warnings` are already
+/// printed.
+async fn show_change(
+    channel: Channel,
+    trust_domain: &TrustDomain,
+    before: Option<&wire::Domain>,
+    mut warnings: Vec<String>,
     context: &Context,
 ) -> Result<(), Failure> {
-    let domains = list_domains(channel, consistency).await?;
-    let mut domains = domains.iter();
-    let Some(domain) = domains.find(|domain| domain.trust_domain == trust_domain.as_str()) else {
-        let what = format!("there is no federation with {trust_domain}");
-        return Err(Failure::new("MM-3660", Exit::NotFound, what));
-    };
-    context.output.print_record(&describe(domain))
+    let domain = find(channel, trust_domain, Consistency::Linearizable).await?;
+    let about_keys = key_warnings(&domain, before);
+    accept::print_warnings(&about_keys);
+    warnings.extend(about_keys);
+    let warnings = record! { "warnings": warnings => omit_empty };
+    context
+        .output
+        .print_record(&describe(&domain).and(warnings))
 }
 
 async fn remove(
@@ -171,12 +208,13 @@ async fn remove(
     trust_domain: TrustDomain,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut client = FederationClient::new(channel);
+    let mut client = FederationClient::new(channel.clone());
     let asked = wire::RemoveDomainRequest {
         trust_domain: trust_domain.to_string(),
     };
     let operation = format!("end the federation with {trust_domain}");
-    let answer = send_request(&operation, client.remove_domain(asked)).await?;
+    let answer = send_request(&operation, client.remove_domain(asked)).await;
+    let answer = suggest_if_unknown(answer, &trust_domain, channel).await?;
     context.output.print_record(&record! {
         "removed": trust_domain => label("removed");
         "entries": answer.entries => label("entries that still name it");

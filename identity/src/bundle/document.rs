@@ -63,7 +63,7 @@ pub enum DocumentError {
 #[derive(Debug, thiserror::Error)]
 #[error("keys[{index}] of the bundle is unusable")]
 pub struct SkippedKey {
-    /// Its zero-based index in `keys`.
+    /// Its zero-based index in `keys`, or among the blocks of a PEM file.
     pub index: usize,
     /// Why the key was skipped.
     #[source]
@@ -84,7 +84,9 @@ pub enum SkipReason {
         name: String,
     },
     /// `use` is missing, not defined by any SVID specification, or not allowed in this document.
-    #[error("use is missing, unknown or out of place")]
+    #[error(
+        "its \"use\" is missing or not a SPIFFE one that is allowed here, such as \"jwt-svid\""
+    )]
     UnknownUse,
     /// The key is malformed or of an unknown type.
     #[error("key cannot be used")]
@@ -107,6 +109,12 @@ pub enum SkipReason {
     /// The certificate's public key differs from the entry's.
     #[error("certificate is for another key")]
     CertificateKeyMismatch,
+    /// A PEM file has a block that is not a certificate.
+    #[error("it is a PEM block of type {label:?}, and only certificates are read from PEM")]
+    NotACertificate {
+        /// The label of the block.
+        label: String,
+    },
 }
 
 /// Which keys a JWK Set may hold.

@@ -217,8 +217,12 @@ async fn skipped_keys_are_reported_for_as_long_as_the_endpoint_serves_them() {
     let with_unknown_key = clean.replacen('[', r#"[{"use":"sig"},"#, 1);
     world.endpoint.behaviour().body = with_unknown_key.into_bytes();
     world.refresh().await.unwrap();
-    let reason = "keys[0] of the bundle is unusable: use is missing, unknown or out of place";
+    let reason = r#"keys[0] of the bundle is unusable: its "use" is missing or not a SPIFFE one that is allowed here, such as "jwt-svid""#;
     assert_eq!(dropped(), [reason]);
+    let many = format!("[{}", r#"{"use":"sig"},"#.repeat(20));
+    world.endpoint.behaviour().body = clean.replacen('[', &many, 1).into_bytes();
+    world.refresh().await.unwrap();
+    assert_eq!(dropped()[7..], ["and 13 more keys"]);
     world.endpoint.behaviour().body = clean.into_bytes();
     world.refresh().await.unwrap();
     assert!(dropped().is_empty());

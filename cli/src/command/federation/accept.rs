@@ -11,6 +11,7 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
+use mintmark_identity::bundle::document::SkippedKey;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
 use mintmark_identity::trust_domain::TrustDomain;
@@ -81,10 +82,11 @@ impl AcceptArgs {
     /// Returns the endpoint and the bundle, from the invitation or from the other arguments.
     fn partner(
         &self,
+        warnings: &mut Vec<String>,
         context: &Context,
     ) -> Result<(Option<BundleEndpoint>, Option<Bundle>), Failure> {
         let Some(path) = &self.invitation else {
-            let bundle = self.bundle(context)?;
+            let bundle = self.bundle(warnings, context)?;
             return Ok((self.endpoint()?, bundle));
         };
         let parsed = parse_invitation(&context.read_text(path)?, &self.trust_domain);
@@ -116,7 +118,11 @@ impl AcceptArgs {
     }
 
     /// Returns the bundle given on the command line, if any.
-    fn bundle(&self, context: &Context) -> Result<Option<Bundle>, Failure> {
+    fn bundle(
+        &self,
+        warnings: &mut Vec<String>,
+        context: &Context,
+    ) -> Result<Option<Bundle>, Failure> {
         if let Some(path) = &self.bundle {
             let text = context.read_text(path)?;
             let parsed = parse_bundle(&self.trust_domain, &text);
@@ -124,13 +130,8 @@ impl AcceptArgs {
                 let what = format!("{} has no bundle that can be used", path.display());
                 Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?;
-            let reasons = skipped_keys.iter().map(|key| describe_with_causes(key));
-            for key in limit_skipped_keys(&Vec::from_iter(reasons)) {
-                print_note(&format!(
-                    "warning: skipped a key of {}: {key}",
-                    path.display()
-                ));
-            }
+            let source = path.display().to_string();
+            warnings.extend(skipped_key_warnings(&source, &skipped_keys));
             return Ok(Some(bundle));
         }
         if self.authorities.is_empty() {
@@ -145,9 +146,51 @@ impl AcceptArgs {
     }
 }
 
-/// Creates the federation and fetches its initial bundle.
-pub async fn run(args: &AcceptArgs, channel: Channel, context: &Context) -> Result<(), Failure> {
-    let (endpoint, bundle) = args.partner(context)?;
+fn skipped_key_warnings(source: &str, skipped: &[SkippedKey]) -> Vec<String> {
+    let reasons = Vec::from_iter(skipped.iter().map(|key| describe_with_causes(key)));
+    let warning = |reason| format!("skipped in {source}: {reason}");
+    limit_skipped_keys(&reasons)
+        .into_iter()
+        .map(warning)
+        .collect()
+}
+
+/// Warns about the keys of a bundle that workloads will not receive. `source` names where the bundle came from.
+pub fn warn_about_unusable_keys(source: &str, bundle: &Bundle, skipped: &[SkippedKey]) {
+    let unportable = bundle.clone().remove_unportable_keys();
+    let unportable = Vec::from_iter(unportable.iter().map(ToString::to_string));
+    print_warnings(&skipped_key_warnings(source, skipped));
+    for key in limit_skipped_keys(&unportable) {
+        print_note(&format!("warning: skipped in {source}: {key}"));
+    }
+}
+
+pub(super) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_note(&format!("warning: {warning}"));
+    }
+}
+
+/// Creates the federation and fetches its initial bundle. Prints and returns the warnings about the bundle file.
+pub async fn run(
+    args: &AcceptArgs,
+    channel: Channel,
+    context: &Context,
+) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    let (endpoint, bundle) = args.partner(&mut warnings, context)?;
+    print_warnings(&warnings);
+    federate(args, endpoint, bundle, channel, context).await?;
+    Ok(warnings)
+}
+
+async fn federate(
+    args: &AcceptArgs,
+    endpoint: Option<BundleEndpoint>,
+    bundle: Option<Bundle>,
+    channel: Channel,
+    context: &Context,
+) -> Result<(), Failure> {
     let Some(endpoint) = endpoint else {
         return set_bundle(args, bundle, channel, context).await;
     };
@@ -324,7 +367,7 @@ mod tests {
         let (args, context) = parse(&line).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(invitation.endpoint, Some((&endpoint).into()));
-        let bundle = args.bundle(&context).unwrap().unwrap();
+        let bundle = args.bundle(&mut Vec::new(), &context).unwrap().unwrap();
         let known: Vec<_> = bundle.x509.iter().map(|one| &one.certificate[..]).collect();
         assert_eq!(known, [&first[..], &second[..]]);
         let as_data = parse_invitation(&line, &args.trust_domain).unwrap();
@@ -332,14 +375,17 @@ mod tests {
 
         // A truncated copy of the line.
         let (args, context) = parse(&line[..line.len() - 20]).unwrap();
-        let refused = args.bundle(&context).unwrap_err().to_string();
+        let refused = args
+            .bundle(&mut Vec::new(), &context)
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("MM-3662"), "{refused}");
 
         invitation.endpoint.as_mut().unwrap().spiffe_id.clear();
         let (args, context) = parse(&format_invitation(&invitation)).unwrap();
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(endpoint.profile, EndpointProfile::HttpsWeb);
-        assert_eq!(args.bundle(&context).unwrap(), None);
+        assert_eq!(args.bundle(&mut Vec::new(), &context).unwrap(), None);
     }
 
     #[test]

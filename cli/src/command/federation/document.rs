@@ -56,3 +56,47 @@ pub fn describe(domain: &wire::Domain) -> Record {
         .map(|key| ("dropped key", key.clone()));
     record.and_lines(failure.into_iter().flatten().chain(dropped))
 }
+
+/// Describes the keys that workloads do not receive, or have lost since `before`.
+pub fn key_warnings(domain: &wire::Domain, before: Option<&wire::Domain>) -> Vec<String> {
+    let name = &domain.trust_domain;
+    let dropped = domain.dropped_keys.iter();
+    let mut warnings =
+        Vec::from_iter(dropped.map(|key| format!("skipped in the bundle of {name}: {key}")));
+    let had = |count: fn(&wire::Domain) -> bool| before.is_some_and(count);
+    match (domain.x509_authorities, domain.jwt_authorities) {
+        (0, 0) if domain.has_bundle => warnings.push(format!(
+            "the bundle of {name} has no usable key, so workloads reject all of its identities; check that the source \
+             is a SPIFFE bundle, and not the keys of an OpenID Connect provider"
+        )),
+        (_, 0) if had(|old| old.jwt_authorities > 0) => warnings.push(format!(
+            "the new bundle of {name} has no JWT authorities, so workloads now reject its JWT-SVIDs; PEM cannot hold \
+             them, so ask for the bundle in the SPIFFE format"
+        )),
+        (0, _) if had(|old| old.x509_authorities > 0) => warnings.push(format!(
+            "the new bundle of {name} has no X.509 authorities, so workloads now reject its X.509-SVIDs"
+        )),
+        _ => {}
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bundle_that_is_empty_or_loses_a_kind_of_key_is_a_warning() {
+        let domain = |x509_authorities, jwt_authorities| wire::Domain {
+            has_bundle: true,
+            x509_authorities,
+            jwt_authorities,
+            ..wire::Domain::default()
+        };
+        let warned = |now, before| key_warnings(&now, Some(&before)).concat();
+        assert_eq!(warned(domain(1, 0), domain(2, 0)), "");
+        assert!(warned(domain(0, 0), domain(0, 0)).contains("OpenID Connect"));
+        assert!(warned(domain(1, 0), domain(1, 1)).contains("no JWT"));
+        assert!(warned(domain(0, 1), domain(1, 1)).contains("no X.509"));
+    }
+}

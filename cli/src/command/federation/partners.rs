@@ -29,7 +29,14 @@ pub async fn announce_to_operator(channel: Channel, change: AuthorityChange) {
     let listed = Consistency::Local.send_request("list the federations", request, |request| {
         client.list_domains(request)
     });
-    if let Some(notice) = listed.await.ok().and_then(|listed| notice(&listed, change)) {
+    let notice = match listed.await {
+        Ok(listed) => notice(&listed, change),
+        Err(failure) => Some(format!(
+            "warning: the effect on federation partners was not checked: {}",
+            failure.reason()
+        )),
+    };
+    if let Some(notice) = notice {
         print_note(&notice);
     }
 }
