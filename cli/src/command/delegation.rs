@@ -6,6 +6,7 @@ use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote;
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::clock::Timestamp;
@@ -83,7 +84,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             };
             let made = send_request("delegate", client.create_delegation(asked)).await;
             let made = made.map_err(name_sign_in)?;
-            print_created(made, context)
+            print_created(made, until, context)
         }
         DelegationCommand::List => {
             let asked = client.list_delegations(wire::ListDelegationsRequest {});
@@ -116,13 +117,47 @@ fn name_sign_in(failure: Failure) -> Failure {
     }
 }
 
-fn print_created(made: wire::CreateDelegationResponse, context: &Context) -> Result<(), Failure> {
+fn print_created(
+    made: wire::CreateDelegationResponse,
+    requested_until: Option<Timestamp>,
+    context: &Context,
+) -> Result<(), Failure> {
     let delegation = made.delegation.unwrap_or_default();
     let audience = quote(&delegation.audience);
     let fetch = format!("mintmark jwt fetch --audience {audience}");
     let fetch = format!("{fetch} --spiffe-id {}", made.spiffe_id);
-    let usage = record! { "spiffe_id": made.spiffe_id => label("it gets a token by"), text(fetch) };
+    let warnings = Vec::from_iter(shortened_warning(requested_until, delegation.until_ms));
+    for warning in &warnings {
+        print_note(&format!("warning: {warning}"));
+    }
+    let usage = record! {
+        "spiffe_id": made.spiffe_id => label("it gets a token by"), text(fetch);
+        "warnings": warnings => omit_empty;
+    };
     context
         .output
         .print_record(&describe(&delegation).and(usage))
+}
+
+fn shortened_warning(requested: Option<Timestamp>, granted_ms: i64) -> Option<String> {
+    let requested = requested.filter(|until| until.unix_millis() > granted_ms)?;
+    Some(format!(
+        "the delegation expires with your session at {}, not at {}; sign in again and repeat the command to extend it",
+        format_unix_millis(granted_ms),
+        format_unix_millis(requested.unix_millis()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delegation_that_expires_earlier_than_requested_is_a_warning() {
+        let requested = Some(Timestamp::from_unix_secs(7_200));
+        assert_eq!(shortened_warning(None, 3_600_000), None);
+        assert_eq!(shortened_warning(requested, 7_200_000), None);
+        let warning = shortened_warning(requested, 3_600_000).unwrap();
+        assert!(warning.contains("T01:00:00Z, not at"), "{warning}");
+    }
 }

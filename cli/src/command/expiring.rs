@@ -7,6 +7,9 @@ use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 
+/// The most items of one kind that a server returns.
+const LIMIT_MAX: u32 = 1_000;
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
 It lists entries, join tokens, grants, API keys and upstream authorities. Agents and the cluster's own authorities renew
@@ -17,7 +20,7 @@ Examples:
   mintmark expiring --limit 5 -o json")]
 pub struct ExpiringArgs {
     /// Maximum number of items to list.
-    #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
     limit: u32,
     #[command(flatten)]
     consistency: ConsistencyArgs,
@@ -26,11 +29,18 @@ pub struct ExpiringArgs {
 pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let consistency = args.consistency.consistency;
-    let found = list_expiring(&channel, args.limit, consistency, context.now()).await?;
+    // One more item shows whether the list is complete.
+    let found = list_expiring(&channel, args.limit + 1, consistency, context.now()).await?;
+    let limit = args.limit as usize;
     context.output.print_records(
-        found.items.iter().map(ExpiringItem::describe),
+        found.items.iter().take(limit).map(ExpiringItem::describe),
         "things that expire",
     )?;
+    if found.items.len() > limit || found.items.len() == LIMIT_MAX as usize {
+        print_note(&format!(
+            "warning: the list ends after {limit} items; --limit accepts up to {LIMIT_MAX}"
+        ));
+    }
     if found.is_partial {
         print_note("Your role does not show you authorities, grants and API keys.");
     }

@@ -10,6 +10,7 @@ use mintmark_client::failure::Failure;
 mod fetch;
 mod inspect;
 mod mint;
+pub mod minted_ttl;
 mod verify;
 
 /// Subcommands of `mintmark x509`.

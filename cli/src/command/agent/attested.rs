@@ -1,18 +1,21 @@
 //! Lists and describes attested agents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_cli_common::agent_presence::{
-    fetch_agent_presence, format_last_seen, format_node_names,
-};
+use mintmark_cli_common::agent_presence::{format_last_seen, format_node_names};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
-use mintmark_proto::mintmark::cluster::v1::AgentSight;
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::{
+    AgentSight, LocateAgentsRequest, LocateAgentsResponse,
+};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::list_agents_request::Filter;
@@ -113,12 +116,21 @@ pub async fn list(
     Ok(agents)
 }
 
-/// Fetches presence information and adds it to the agents.
+/// Fetches presence information and adds it to the agents. Warns if it is incomplete.
 pub async fn with_sights(agents: Vec<AttestedAgent>, channel: &Channel) -> Vec<AttestedAgent> {
-    let mut sights = BTreeMap::new();
+    let mut client =
+        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let (mut sights, mut warnings) = (BTreeMap::new(), BTreeSet::new());
     for page in agents.chunks(AGENTS_PER_QUERY_MAX) {
-        let ids = page.iter().map(|agent| agent.id.clone());
-        sights.extend(fetch_agent_presence(channel, ids.collect()).await);
+        let agent_ids = page.iter().map(|agent| agent.id.clone()).collect();
+        let call = client.locate_agents(LocateAgentsRequest { agent_ids });
+        let located = send_request("locate the agents", call).await;
+        warnings.extend(presence_warning(located.as_ref()));
+        let located = located.unwrap_or_default().agents.into_iter();
+        sights.extend(located.map(|sight| (sight.agent_id.clone(), sight)));
+    }
+    for warning in warnings {
+        print_note(&format!("warning: {warning}"));
     }
     let seen = agents.into_iter().map(|agent| {
         let sight = sights.remove(&agent.id).unwrap_or_default();
@@ -127,9 +139,33 @@ pub async fn with_sights(agents: Vec<AttestedAgent>, channel: &Channel) -> Vec<A
     seen.collect()
 }
 
+fn presence_warning(located: Result<&LocateAgentsResponse, &Failure>) -> Option<String> {
+    match located {
+        Ok(response) if response.silent_servers.is_empty() => None,
+        Ok(response) => Some(format!(
+            "no response from {}, so agents that are connected there appear as disconnected; see `mintmark cluster status`",
+            response.silent_servers.join(", ")
+        )),
+        Err(failure) => Some(format!(
+            "the names and connections of agents are missing: {}",
+            failure.reason()
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unreachable_server_and_a_failed_lookup_are_warnings() {
+        let mut response = LocateAgentsResponse::default();
+        assert_eq!(presence_warning(Ok(&response)), None);
+        response.silent_servers.push("ca2".to_owned());
+        assert!(presence_warning(Ok(&response)).unwrap().contains("ca2"));
+        let failure = Failure::from_status("locate", &tonic::Status::internal("broken"));
+        assert!(presence_warning(Err(&failure)).unwrap().contains("broken"));
+    }
 
     #[test]
     fn a_serial_is_written_as_everywhere_else() {

@@ -1,7 +1,6 @@
 //! `x509 mint`: mints an SVID as an administrator. The private key is generated locally and never sent to the server.
 
 use std::path::Path;
-use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
@@ -9,7 +8,6 @@ use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_cli_common::{bundle, record};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};
 use mintmark_identity::pem;
@@ -17,10 +15,7 @@ use mintmark_proto::spire::svid as wire;
 use mintmark_proto::spire::svid::svid_client::SvidClient;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, SanType};
 
-use crate::command::entry::lifetimes;
-
-/// How much shorter than requested a TTL may be without a warning, to allow for request latency.
-const TTL_TOLERANCE: Duration = Duration::from_secs(60);
+use super::minted_ttl::warn_if_shortened;
 
 pub async fn run(
     id: &str,
@@ -52,21 +47,7 @@ pub async fn run(
             "the server's response has no SVID",
         )
     })?;
-    if let Some(ttl) = ttl {
-        let wish = ttl.duration();
-        let given = Timestamp::from_unix_secs(svid.expires_at).since(context.now());
-        // Allow for request latency.
-        if given + TTL_TOLERANCE < wish
-            && let Some(policy) = lifetimes::fetch_ttl_policy(context).await
-            && let Some(text) = lifetimes::shortened_ttl_warning(
-                &policy,
-                wish,
-                policy.x509_svid_ttl_for(Some(wish)),
-            )
-        {
-            print_note(&format!("warning: the SVID {text}"));
-        }
-    }
+    let warnings = warn_if_shortened(ttl, svid.expires_at, context).await;
     let bundle = bundle::fetch_bundle(channel).await?;
     let chain = pem::encode_certificates(&svid.cert_chain);
     let key = pem::encode(pem::PRIVATE_KEY_LABEL, &pkcs8);
@@ -86,6 +67,8 @@ pub async fn run(
         return context.output.print_record(&record! {
             "spiffe_id": id => label("spiffe id");
             "files": files => label("written");
+            "expires_at": svid.expires_at;
+            "warnings": warnings => omit_empty;
         });
     }
     if context.output.is_machine_readable() {
@@ -95,6 +78,7 @@ pub async fn run(
             "certificate_pem": chain;
             "private_key_pem": key;
             "bundle_pem": bundle;
+            "warnings": warnings => omit_empty;
         });
     }
     // Start each PEM block on its own line, so that other tools find it and skip the rest.
