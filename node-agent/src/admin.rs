@@ -75,6 +75,16 @@ impl AgentAdminService {
     fn explain_selectors(&self, state: &AgentState, process: &AttestedProcess) -> ExplainResponse {
         let now = self.local_api.now();
         let matches = state.entries.matching(&process.selectors, now);
+        let hidden = state.entries.hidden_by_hint(&process.selectors, now);
+        let hidden = hidden.iter().map(|held| Match {
+            entry: Some(held.entry.as_ref().into()),
+            since_ms: held.received_at.unix_millis(),
+            svid_problem: format!(
+                "an older matching entry also has the hint {:?}; give each entry its own hint",
+                held.entry.hint
+            ),
+            ..Match::default()
+        });
         let near = state
             .entries
             .near_matches(&process.selectors, now, NEAR_MATCHES_MAX);
@@ -95,6 +105,7 @@ impl AgentAdminService {
             matches: matches
                 .iter()
                 .map(|held| self.explain_match(state, held))
+                .chain(hidden)
                 .collect(),
             near: near
                 .iter()

@@ -164,6 +164,18 @@ impl CachedEntries {
             .collect()
     }
 
+    /// Returns the entries that [`Self::matching`] omits because an older one has the same hint.
+    #[must_use]
+    pub fn hidden_by_hint(&self, caller_selectors: &Selectors, now: Timestamp) -> Vec<CachedEntry> {
+        let served = self.matching(caller_selectors, now);
+        self.candidates(caller_selectors)
+            .into_iter()
+            .filter(|held| held.is_served(now) && held.entry.matches(caller_selectors))
+            .filter(|held| served.iter().all(|one| one.entry.id != held.entry.id))
+            .cloned()
+            .collect()
+    }
+
     /// Returns up to `limit` entries that almost match, closest first. They share at least one selector with the
     /// caller, or differ only in selector values.
     #[must_use]
@@ -317,6 +329,8 @@ mod tests {
             ids(&entries.matching(&selectors(&["unix:uid:1"]), at(200))),
             ["b", "c", "d"]
         );
+        let hidden = entries.hidden_by_hint(&selectors(&["unix:uid:1"]), at(200));
+        assert_eq!(ids(&hidden), ["a"]);
     }
 
     #[test]
