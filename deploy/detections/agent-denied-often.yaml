@@ -6,7 +6,7 @@ logsource: {product: mintmark, service: audit}
 detection:
   selection:
     decision: denied
-    reason: '*(???* more within a minute)'
+    repeats|gte: 100
   condition: selection
 fields: [subject, action]
 level: high

@@ -7,7 +7,8 @@ detection:
   selection:
     action: [agent.attest, server.admit]
     decision: denied
-    reason: 'token_unknown (??* more within a minute)'
+    reason|startswith: token_unknown
+    repeats|gte: 10
   condition: selection
 fields: [action]
 level: high

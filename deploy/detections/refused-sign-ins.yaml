@@ -8,7 +8,7 @@ detection:
   selection:
     action: operator.sign-in
     decision: denied
-    reason: '*(??* more within a minute)'
+    repeats|gte: 10
   condition: selection
 fields: [action]
 level: high

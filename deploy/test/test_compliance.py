@@ -25,9 +25,13 @@ class Compliance(unittest.TestCase):
     def test_sigma_takes_our_rules_and_the_one_of_the_guide(self):
         sigma = installed("sigma", "sigma-cli")
         rules = DEPLOY / "detections"
-        run(sigma, "check", *OFFLINE, "--fail-on-issues", "--file-pattern", "*.yaml", rules)
-        queries = run(sigma, "convert", "--target", "loki", "--without-pipeline", "--file-pattern", "*.yaml", rules)
+        run(sigma, "check", *OFFLINE, "--fail-on-issues", rules)
+        convert = (sigma, "convert", "--target", "loki", "--without-pipeline")
+        queries = run(*convert, rules)
         self.assertGreater(queries.count("count_over_time"), 3)
+        self.assertRegex(queries, r"repeats ?>= ?100")
+        released = run(*convert, "--file-pattern", "*.yaml", rules)
+        self.assertCountEqual(released.splitlines(), queries.splitlines())
         guide = (ROOT / "docs/guides/compliance.md").read_text()
         rule = re.search(r"(    title: .*?mintmark_response.*?\n)", guide, re.S)[1]
         with tempfile.TemporaryDirectory() as folder:

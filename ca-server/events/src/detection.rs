@@ -11,7 +11,8 @@ use serde::Serialize;
 
 pub mod builtin;
 pub mod event;
-mod pattern;
+mod lint;
+pub(crate) mod pattern;
 pub mod rule;
 
 use self::event::AuditEvent;

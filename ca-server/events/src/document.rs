@@ -15,6 +15,20 @@ use thiserror::Error;
 /// Prefix of a name that a sink has replaced with a commitment.
 pub const HIDDEN_ID_PREFIX: &str = "hidden:";
 
+const SUMMARY_SUFFIX: &str = " more within a minute)";
+
+/// Returns the reason of an event that summarizes repeated denials.
+#[must_use]
+pub fn summary_reason(reason: &str, repeats: u64) -> String {
+    format!("{reason} ({repeats}{SUMMARY_SUFFIX}")
+}
+
+/// Returns the number in a [`summary_reason`].
+pub(crate) fn repeats_in(reason: &str) -> Option<u64> {
+    let (_, number) = reason.strip_suffix(SUMMARY_SUFFIX)?.rsplit_once('(')?;
+    number.parse().ok()
+}
+
 /// An error decoding an audit leaf.
 #[derive(Debug, Error)]
 pub enum DocumentError {
@@ -68,6 +82,9 @@ pub struct LeafDocument {
     decision: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
+    /// The number of denials that this event summarizes. It is derived from `reason`, so that a SIEM can compare it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repeats: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     issuance: Option<IssuanceDocument>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -355,6 +372,7 @@ impl From<wire::Leaf> for LeafDocument {
             action: leaf.action,
             subject: leaf.subject,
             decision: leaf.decision,
+            repeats: repeats_in(&leaf.reason),
             reason: leaf.reason,
             issuance: leaf.issuance.map(Into::into),
             attestation: leaf.attestation.map(Into::into),

@@ -15,9 +15,13 @@ use super::components::Components;
 
 /// Starts the job, with custom rules from `folder`.
 pub fn start_detection(server: &Components, folder: Option<&Path>, tasks: &Tasks) {
-    let (rules, problems) = read_rules(&*server.host.disk, folder);
+    let (rules, mut problems) = read_rules(&*server.host.disk, folder);
     for problem in &problems {
         tracing::error!(problem, "detection rules of the site are not used");
+    }
+    for warning in rules.iter().flat_map(|rule| &rule.warnings) {
+        tracing::warn!(warning, "part of a detection rule can never match");
+        problems.push(warning.clone());
     }
     if !problems.is_empty() {
         let why = problems.join("; ");

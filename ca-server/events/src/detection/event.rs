@@ -7,7 +7,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use serde_json::Value;
 
-use crate::document::LeafDocument;
+use crate::document::{LeafDocument, repeats_in};
 
 /// An event whose fields rules can query.
 pub trait AuditEvent {
@@ -23,9 +23,17 @@ pub trait AuditEvent {
 /// A line of an exported log.
 impl AuditEvent for Value {
     fn field(&self, name: &str) -> Option<Cow<'_, str>> {
+        // Release 0.3 exported this number only as part of the reason.
+        if name == "repeats" {
+            return repeats(self.get("reason")?.as_str()?);
+        }
         let mut path = name.split('.');
         scalar_text(path.try_fold(self, |value, part| value.get(part))?)
     }
+}
+
+fn repeats(reason: &str) -> Option<Cow<'static, str>> {
+    repeats_in(reason).map(|number| number.to_string().into())
 }
 
 pub(super) fn scalar_text(value: &Value) -> Option<Cow<'_, str>> {
@@ -72,6 +80,7 @@ impl AuditEvent for LeafEvent {
             "decision" => Some(&leaf.decision),
             "subject" => Some(&leaf.subject),
             "reason" => non_empty(&leaf.reason),
+            "repeats" => return repeats(&leaf.reason),
             "issuance.agent" => non_empty(&leaf.issuance.as_ref()?.agent),
             "issuance.basis" => Some(&leaf.issuance.as_ref()?.basis),
             _ if name.starts_with("grant.") && leaf.grant.is_none() => None,

@@ -2,7 +2,7 @@
 
 /// Returns true if the text matches the pattern. Does not allocate, since every event is compared with dozens of
 /// patterns.
-pub(super) fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
     let (mut pattern, mut text) = (pattern.chars(), text.chars());
     // The backtracking point: the pattern after the last star, and the text that the star has not consumed.
     let mut after_star = None;

@@ -1,8 +1,9 @@
 //! Parses detection rules in the Sigma format, so that the same files work in existing SIEM systems.
 //!
 //! An unsupported Sigma feature is rejected by name and never ignored, because a rule that silently matches nothing is
-//! indistinguishable from a quiet log.
+//! indistinguishable from a quiet log. A rule with a part that can never match still runs, and carries a warning.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::event::{AuditEvent, scalar_text};
+use super::lint::{field_problem, value_problem};
 use super::pattern::matches_pattern;
 
 /// An error for a file that has no rules, or an invalid one.
@@ -62,6 +64,8 @@ pub struct DetectionRule {
     pub threshold: Option<Threshold>,
     /// Whether a finding locks the operator out for an hour.
     pub locks_out_operator: bool,
+    /// The parts of the rule that can never match.
+    pub warnings: Vec<String>,
 }
 
 /// A number of events about one party within a time window.
@@ -84,8 +88,16 @@ struct EventPattern {
 #[derive(Debug, Clone)]
 struct FieldPattern {
     field: String,
-    /// The accepted values. `None` matches an absent field.
-    values: Vec<Option<String>>,
+    /// The field matches if any of these does.
+    values: Vec<ValuePattern>,
+}
+
+#[derive(Debug, Clone)]
+enum ValuePattern {
+    Absent,
+    Text(String),
+    /// A number that compares with this one as the function requires.
+    Number(fn(Ordering) -> bool, i64),
 }
 
 impl DetectionRule {
@@ -93,6 +105,36 @@ impl DetectionRule {
     #[must_use]
     pub fn matches(&self, event: &impl AuditEvent) -> bool {
         self.events.iter().any(|pattern| pattern.matches(event))
+    }
+
+    fn with_warnings(mut self, file: &str) -> Self {
+        let distinct = self.threshold.iter().flat_map(|one| &one.distinct_field);
+        let fields = self.subject_fields.iter().chain(distinct);
+        let mut problems = BTreeSet::from_iter(fields.filter_map(|field| field_problem(field)));
+        if self.events.is_empty() {
+            problems.insert("its list of `rules` is empty".to_owned());
+        }
+        for pattern in &self.events {
+            for (name, alternatives) in &pattern.selections {
+                if pattern.all_of.iter().all(|(_, used)| used != name) {
+                    problems.insert(format!("the condition does not use `{name}`"));
+                }
+                if alternatives.is_empty() {
+                    problems.insert(format!("the selection `{name}` is empty"));
+                }
+                problems.extend(
+                    alternatives
+                        .iter()
+                        .flatten()
+                        .flat_map(FieldPattern::problems),
+                );
+            }
+        }
+        let located = problems
+            .iter()
+            .map(|problem| format!("{file}: {}: {problem}", self.name));
+        self.warnings = located.collect();
+        self
     }
 }
 
@@ -111,10 +153,28 @@ impl FieldPattern {
     fn matches(&self, event: &impl AuditEvent) -> bool {
         let found = event.field(&self.field);
         self.values.iter().any(|value| match (value, &found) {
-            (None, found) => found.is_none(),
-            (Some(pattern), Some(found)) => matches_pattern(pattern, found),
-            (Some(_), None) => false,
+            (ValuePattern::Absent, found) => found.is_none(),
+            (ValuePattern::Text(pattern), Some(found)) => matches_pattern(pattern, found),
+            (ValuePattern::Number(holds, bound), Some(found)) => found
+                .parse()
+                .is_ok_and(|found: i64| holds(found.cmp(bound))),
+            (_, None) => false,
         })
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let field = &self.field;
+        if let Some(problem) = field_problem(field) {
+            return vec![problem];
+        }
+        if self.values.is_empty() {
+            return vec![format!("the list of values for `{field}` is empty")];
+        }
+        let problems = self.values.iter().filter_map(|value| match value {
+            ValuePattern::Text(pattern) => value_problem(field, pattern),
+            ValuePattern::Absent | ValuePattern::Number(..) => None,
+        });
+        problems.collect()
     }
 }
 
@@ -225,7 +285,7 @@ pub fn parse_rules(file: &str, content: &[u8]) -> Result<Vec<DetectionRule>, Rul
     }
     let own = documents.iter().filter(|one| !joined.contains(&one.word()));
     let rules = own.map(|document| {
-        let rule = document.rule(&events);
+        let rule = document.rule(&events).map(|rule| rule.with_warnings(file));
         rule.map_err(|why| wrong(format!("{}: {why}", document.title)))
     });
     let rules: Vec<DetectionRule> = rules.collect::<Result<_, _>>()?;
@@ -271,6 +331,7 @@ impl RuleDocument {
             subject_fields,
             threshold,
             locks_out_operator: self.response == Some(Response::WithholdAccess),
+            warnings: Vec::new(),
         })
     }
 }
@@ -326,33 +387,47 @@ fn event_pattern(detection: &BTreeMap<String, Value>) -> Result<EventPattern, St
 /// Parses the fields of one selection, all of which must match.
 fn field_patterns(selection: &Value) -> Result<Vec<FieldPattern>, String> {
     let fields = selection.as_object().filter(|fields| !fields.is_empty());
-    let fields = fields.ok_or("a selection has to name fields")?;
+    let fields = fields.ok_or("a selection must name fields; keyword lists are not supported")?;
     let patterns = fields.iter().map(|(key, value)| {
         let (field, modifier) = key.split_once('|').unwrap_or((key, ""));
-        let (before, after) = match modifier {
-            "" => ("", ""),
-            "contains" => ("*", "*"),
-            "startswith" => ("", "*"),
-            "endswith" => ("*", ""),
-            other => return Err(format!("modifier {other} of {field} is not supported")),
-        };
         let values = match value {
-            Value::Array(values) => values.clone(),
-            one => vec![one.clone()],
+            Value::Array(values) => values.as_slice(),
+            one => std::slice::from_ref(one),
         };
         let values = values
             .iter()
-            .map(|value| match (value, scalar_text(value)) {
-                (Value::Null, _) => Ok(None),
-                (_, Some(text)) if !text.contains('\\') => {
-                    Ok(Some(format!("{before}{text}{after}")))
-                }
-                _ => Err(format!("{field} has a value that is not supported")),
-            });
+            .map(|value| value_pattern(field, modifier, value));
         Ok(FieldPattern {
             field: field.to_owned(),
-            values: values.collect::<Result<_, _>>()?,
+            values: values.collect::<Result<_, String>>()?,
         })
     });
     patterns.collect()
+}
+
+fn value_pattern(field: &str, modifier: &str, value: &Value) -> Result<ValuePattern, String> {
+    let text = |before: &str, after: &str| match (value, scalar_text(value)) {
+        (Value::Null, _) => Ok(ValuePattern::Absent),
+        (_, Some(text)) if !text.contains('\\') => {
+            Ok(ValuePattern::Text(format!("{before}{text}{after}")))
+        }
+        _ => Err(format!("{field} has a value that is not supported")),
+    };
+    let number = |holds: fn(Ordering) -> bool| match value.as_i64() {
+        Some(bound) => Ok(ValuePattern::Number(holds, bound)),
+        None => Err(format!("{field}|{modifier} needs an integer, not {value}")),
+    };
+    match modifier {
+        "" => text("", ""),
+        "contains" => text("*", "*"),
+        "startswith" => text("", "*"),
+        "endswith" => text("*", ""),
+        "gt" => number(Ordering::is_gt),
+        "gte" => number(Ordering::is_ge),
+        "lt" => number(Ordering::is_lt),
+        "lte" => number(Ordering::is_le),
+        other => Err(format!(
+            "modifier {other} of {field} is not supported; use contains, startswith, endswith, gt, gte, lt or lte"
+        )),
+    }
 }

@@ -44,6 +44,7 @@ fn each_rule_finds_its_story_and_nothing_on_a_normal_day() {
         for rule in &rules {
             let is_found = found_in_story.iter().any(|one| one.rule == rule.name);
             assert!(is_found, "{file}: {}", rule.name);
+            assert_eq!(rule.warnings, [""; 0]);
         }
         // One event less is too few for those that count.
         if rules.iter().all(|rule| rule.threshold.is_some()) {
@@ -62,6 +63,16 @@ fn every_rule_file_of_the_folder_is_built_in() {
     names.sort();
     let built_in: Vec<_> = RULE_FILES.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, built_in);
+    for (name, content) in RULE_FILES {
+        // Sigma tools look for `.yml`.
+        let link = folder().join(name).with_extension("yml");
+        assert!(
+            link.is_file() && link.read_link().unwrap() == Path::new(name),
+            "{name}"
+        );
+        // Some Sigma backends turn `?` into `*`.
+        assert!(!content.contains('?'), "{name}");
+    }
     let rules = builtin_rules().unwrap();
     assert!(
         rules.iter().all(|rule| !rule.locks_out_operator),
@@ -143,6 +154,8 @@ fn what_is_not_understood_is_refused_by_name() {
         ("fields: [actor]", "feilds: [actor]", "feilds"),
         ("timespan: 1m", "timespan: 25h", "24 hours"),
         ("event_count", "temporal", "temporal"),
+        ("{decision: denied}", "{repeats|gte: many}", "integer"),
+        ("{decision: denied}", "[denied]", "keyword lists"),
         ("withhold-access", "ban-agent", "ban-agent"),
         ("{decision: denied}", "{decision: 'a\\b'}", "decision"),
     ] {
@@ -163,4 +176,64 @@ fn what_is_not_understood_is_refused_by_name() {
 fn rules_are_read_as_people_save_them() {
     let windows = format!("\u{feff}{}", COUNTING.replace('\n', "\r\n"));
     assert_eq!(parse_rules("a.yaml", windows.as_bytes()).unwrap().len(), 1);
+}
+
+#[test]
+fn a_part_that_can_never_match_is_flagged_and_the_rule_still_loads() {
+    let selection = "{decision: denied}";
+    for (from, to, expected) in [
+        (selection, "{decison: denied}", "`decision`?"),
+        (selection, "{decision: refused}", "accepted, denied"),
+        (
+            selection,
+            "{action: [agent.ban, agent.bann]}",
+            "`agent.ban`?",
+        ),
+        (selection, "{action|startswith: entries.}", "`entries.*`"),
+        (selection, "{grant.role: administrator}", "admin, security"),
+        (selection, "{spiffe_id: x}", "`entry.spiffe_id`?"),
+        (selection, "{entry.selectors: 'unix:uid:0'}", "is a list"),
+        (selection, "{reason: ''}", "`null`"),
+        (selection, "{action: []}", "is empty"),
+        (selection, "[]", "is empty"),
+        (
+            selection,
+            "{decision: denied}, filter: {actor: local}",
+            "`filter`",
+        ),
+        ("group-by: [actor]", "group-by: [acter]", "`actor`?"),
+        ("rules: [denied]", "rules: []", "is empty"),
+    ] {
+        let text = COUNTING.replacen(from, to, 1);
+        let rules = parse_rules("a.yaml", text.as_bytes()).unwrap();
+        let [warning] = rules.last().unwrap().warnings.clone().try_into().unwrap();
+        assert!(
+            warning.starts_with("a.yaml: often: ") && warning.contains(expected),
+            "{warning}"
+        );
+    }
+}
+
+#[test]
+fn repeats_are_compared_as_numbers_in_the_log_and_in_old_exports() {
+    use mintmark_proto::mintmark::audit::v1::Leaf;
+
+    use crate::document::{LeafDocument, summary_reason};
+
+    for (repeats, findings) in [(2, 0), (99, 0), (100, 1), (1_000, 1)] {
+        let leaf = Leaf {
+            decision: "denied".into(),
+            reason: summary_reason("policy", repeats),
+            ..Leaf::default()
+        };
+        let mut line = serde_json::to_value(LeafDocument::from(leaf.clone())).unwrap();
+        let exported = line.as_object_mut().unwrap().remove("repeats");
+        assert_eq!(exported, Some(json!(repeats)));
+        assert_eq!(found(builtin_rules().unwrap(), &[line]).len(), findings);
+        let mut detector = SuspiciousActivityDetector::new(builtin_rules().unwrap());
+        assert_eq!(
+            detector.observe(&event::LeafEvent::from(leaf)).len(),
+            findings
+        );
+    }
 }

@@ -34,6 +34,9 @@ pub struct DetectArgs {
 
 pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
     let rules = chosen_rules(args.rules.as_deref(), context)?;
+    for warning in rules.iter().flat_map(|rule| &rule.warnings) {
+        print_note(&format!("warning: {warning}"));
+    }
     let mut detector = SuspiciousActivityDetector::new(rules);
     let mut found = Vec::new();
     match &args.file {

@@ -1,0 +1,1 @@
+guessed-join-tokens.yaml

@@ -1,0 +1,1 @@
+identity-on-many-machines.yaml

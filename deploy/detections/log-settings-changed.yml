@@ -1,0 +1,1 @@
+log-settings-changed.yaml

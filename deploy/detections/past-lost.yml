@@ -1,0 +1,1 @@
+past-lost.yaml

@@ -1,0 +1,1 @@
+private-socket-read.yaml

@@ -1,0 +1,1 @@
+refused-sign-ins.yaml

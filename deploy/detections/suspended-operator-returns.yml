@@ -1,0 +1,1 @@
+suspended-operator-returns.yaml
