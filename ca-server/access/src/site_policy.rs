@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mintmark_runtime::child::run_with_input;
+use mintmark_state::FORMAT_GUARDS;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-pub use self::event::PolicyEvent;
+pub use self::event::{PolicyEvent, governed_actions};
 
 /// The running executable, even after an upgrade has replaced its file.
 pub const CURRENT_EXECUTABLE_PATH: &str = "/proc/self/exe";
@@ -42,6 +44,35 @@ pub struct PolicyVerdict {
     pub error: Option<String>,
 }
 
+/// The mistakes in a policy that can be loaded. Each starts with its line number, if it has one.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct PolicyReview {
+    /// Calls that fail whenever they are evaluated.
+    pub errors: Vec<String>,
+    /// Parts that have no effect, or can never match.
+    pub warnings: Vec<String>,
+    /// Calls that fail on a server of release 0.3.
+    pub newer_calls: Vec<String>,
+}
+
+impl PolicyReview {
+    /// Explains why a cluster in this format must not use the policy. Before format 7, a server of release 0.3 may
+    /// still run, or run again after a rollback.
+    #[must_use]
+    pub fn rejection(&self, format: u32) -> Option<String> {
+        if !self.errors.is_empty() {
+            return Some(self.errors.join("; "));
+        }
+        (format < FORMAT_GUARDS && !self.newer_calls.is_empty()).then(|| {
+            format!(
+                "servers of release 0.3 cannot evaluate it ({}). Upgrade all servers and run `mintmark cluster \
+                 finish-upgrade` first",
+                self.newer_calls.join("; ")
+            )
+        })
+    }
+}
+
 /// Evaluates policies in a limited number of concurrent child processes.
 #[derive(Debug, Clone)]
 pub struct PolicyEvaluator {
@@ -59,16 +90,25 @@ impl PolicyEvaluator {
         }
     }
 
-    /// Validates a policy by evaluating it against an empty event.
+    /// Looks for mistakes in a policy. Only new policies are reviewed, so a stored one is evaluated as it always was.
     ///
     /// # Errors
-    /// If evaluation fails.
-    pub async fn check(&self, policy: &str) -> Result<(), String> {
-        let query = PolicyQuery {
-            policy: policy.to_owned(),
-            events: vec![PolicyEvent::empty()],
-        };
-        self.evaluate(&query).await.map(drop)
+    /// If the policy cannot be loaded, or fails even for an empty event.
+    pub async fn review(&self, policy: &str) -> Result<PolicyReview, String> {
+        self.run(&["policy", "review"], policy.as_bytes()).await?
+    }
+
+    async fn run<T: DeserializeOwned>(
+        &self,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> Result<T, String> {
+        let _slot = self.slots.acquire().await;
+        let output = run_with_input(&self.program, arguments, input, EVALUATION_TIMEOUT).await;
+        let output = output.map_err(|error| {
+            format!("it cannot be evaluated within its limits of time and memory: {error}")
+        })?;
+        serde_json::from_slice(&output).map_err(|error| error.to_string())
     }
 
     /// Returns the policy's verdict on each event.
@@ -76,15 +116,8 @@ impl PolicyEvaluator {
     /// # Errors
     /// If the child process fails or the policy has an error.
     pub async fn evaluate(&self, query: &PolicyQuery) -> Result<Vec<PolicyVerdict>, String> {
-        let _slot = self.slots.acquire().await;
         let input = serde_json::to_vec(query).map_err(|error| error.to_string())?;
-        let arguments = ["policy", "evaluate"];
-        let output = run_with_input(&self.program, &arguments, &input, EVALUATION_TIMEOUT).await;
-        let output = output.map_err(|error| {
-            format!("it cannot be evaluated within its limits of time and memory: {error}")
-        })?;
-        let verdicts: Vec<PolicyVerdict> =
-            serde_json::from_slice(&output).map_err(|error| error.to_string())?;
+        let verdicts: Vec<PolicyVerdict> = self.run(&["policy", "evaluate"], &input).await?;
         if verdicts.len() != query.events.len() {
             return Err("it did not return a verdict for every event".to_owned());
         }

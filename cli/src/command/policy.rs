@@ -1,15 +1,22 @@
 //! `mintmark policy`: manages the site policy that denies remote actions or requires approval for them.
 //!
 //! A policy can be tested against past events before it is set, and testing changes nothing. `rego` evaluates policies,
-//! and servers decide when to consult them.
+//! `review` finds mistakes in new ones, and servers decide when to consult them.
 
+mod builtins;
+mod glob;
+mod input;
+mod lint;
 mod rego;
+mod review;
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use mintmark_access::site_policy::{PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyVerdict};
+use mintmark_access::site_policy::{
+    PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyReview, PolicyVerdict,
+};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
@@ -21,10 +28,13 @@ use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::time_format::format_unix_millis;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
+use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
-use mintmark_state::POLICY_BYTES_MAX;
 use mintmark_state::changes::ChangeAssembler;
+use mintmark_state::{FORMAT_NEWEST, POLICY_BYTES_MAX};
 use mintmark_verifier::search::read_leaves_between;
+use tonic::{Code, Response};
 
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;
@@ -66,6 +76,9 @@ Example:
     /// Evaluate policy queries from standard input. Used internally by servers.
     #[command(hide = true)]
     Evaluate,
+    /// Find mistakes in the policy on standard input. Used internally by servers.
+    #[command(hide = true)]
+    Review,
 }
 
 #[derive(Debug, Args)]
@@ -82,13 +95,22 @@ pub async fn run(command: PolicyCommand, context: &Context) -> Result<(), Failur
     match command {
         PolicyCommand::Show => show(context).await,
         PolicyCommand::Try(args) => try_policy(&args, context).await,
-        PolicyCommand::Set { file } => {
-            let text = read_policy(&file, context)?;
-            change(text, context).await
-        }
-        PolicyCommand::Remove => change(String::new(), context).await,
-        PolicyCommand::Evaluate => evaluate(),
+        PolicyCommand::Set { file } => set(&file, context).await,
+        PolicyCommand::Remove => change(String::new(), Vec::new(), context).await,
+        PolicyCommand::Evaluate => serve(|input| {
+            let verdicts = rego::evaluate_policy(serde_json::from_str(&input)?);
+            serde_json::to_vec(&verdicts)
+        }),
+        PolicyCommand::Review => serve(|text| serde_json::to_vec(&review::review_policy(text))),
     }
+}
+
+async fn set(file: &Path, context: &Context) -> Result<(), Failure> {
+    let (text, name) = (read_policy(file, context)?, file.display().to_string());
+    // Servers of every release reject a policy that cannot be loaded, so that error is left to them.
+    let review = review(&text, &name).await.unwrap_or_default();
+    accept(&review, &name, context).await?;
+    change(text, review.warnings, context).await
 }
 
 fn read_policy(file: &Path, context: &Context) -> Result<String, Failure> {
@@ -112,13 +134,41 @@ fn unusable(name: &str) -> Failure {
     Failure::new("MM-3710", Exit::Usage, what)
 }
 
-/// Evaluates a policy once, to find errors before it is used.
-pub async fn check(policy: &str, name: &str) -> Result<PolicyEvaluator, Failure> {
+fn evaluator() -> Result<PolicyEvaluator, Failure> {
     let program = std::env::current_exe().map_err(|e| evaluation_failure(&e))?;
-    let evaluator = PolicyEvaluator::new(program);
-    let checked = evaluator.check(policy).await;
-    checked.map_err(|why| unusable(name).with_reason(why))?;
-    Ok(evaluator)
+    Ok(PolicyEvaluator::new(program))
+}
+
+/// Looks for mistakes in a policy, and prints the warnings.
+pub async fn review(policy: &str, name: &str) -> Result<PolicyReview, Failure> {
+    let reviewed = evaluator()?.review(policy).await;
+    let review = reviewed.map_err(|why| unusable(name).with_reason(why))?;
+    for warning in &review.warnings {
+        print_note(&format!("warning: {name}: {}", to_one_line(warning)));
+    }
+    Ok(review)
+}
+
+/// Rejects a policy that this cluster cannot use. Servers of release 0.3 do not check this themselves.
+pub async fn accept(review: &PolicyReview, name: &str, context: &Context) -> Result<(), Failure> {
+    let mut format = FORMAT_NEWEST;
+    if review.errors.is_empty() && !review.newer_calls.is_empty() {
+        let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
+        let asked = async {
+            match client.get_status(GetStatusRequest {}).await {
+                // Callers with a scope cannot read the status. They can try a policy, but not set it.
+                Err(status) if status.code() == Code::PermissionDenied => {
+                    Ok(Response::new(FORMAT_NEWEST))
+                }
+                result => result.map(|response| response.map(|status| status.format)),
+            }
+        };
+        format = send_request("read the cluster's format", asked).await?;
+    }
+    match review.rejection(format) {
+        Some(why) => Err(unusable(name).with_reason(why)),
+        None => Ok(()),
+    }
 }
 
 /// Returns the cluster's policy, whose text is empty if there is none.
@@ -152,11 +202,12 @@ pub async fn put(text: String, context: &Context) -> Result<wire::Policy, Failur
     Ok(changed.policy.unwrap_or_default())
 }
 
-async fn change(text: String, context: &Context) -> Result<(), Failure> {
+async fn change(text: String, warnings: Vec<String>, context: &Context) -> Result<(), Failure> {
     let policy = put(text, context).await?;
     context.output.print_record(&record! {
         "policy": if policy.text.is_empty() { "none" } else { "in use" } => label("policy");
         "changed_at": format_unix_millis(policy.changed_at_ms) => label("since");
+        "warnings": warnings => omit_empty;
     })
 }
 
@@ -181,8 +232,10 @@ fn describe_objection(leaf: u64, event: &PolicyEvent, verdict: &PolicyVerdict) -
 
 async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     let policy = read_policy(&args.file, context)?;
-    let wrong = |why: String| unusable(&args.file.display().to_string()).with_reason(why);
-    let evaluator = check(&policy, &args.file.display().to_string()).await?;
+    let name = args.file.display().to_string();
+    let wrong = |why: String| unusable(&name).with_reason(why);
+    accept(&review(&policy, &name).await?, &name, context).await?;
+    let evaluator = evaluator()?;
     let now = context.now();
     let mut events = Vec::new();
     let mut partial = 0_usize;
@@ -231,15 +284,15 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
     context.output.print_records(objections, "objections")
 }
 
-/// Evaluates a query from standard input. Exceeding the resource limits terminates this process.
-fn evaluate() -> Result<(), Failure> {
+/// Responds to a query on standard input. Exceeding the resource limits terminates this process.
+fn serve(respond: impl FnOnce(String) -> serde_json::Result<Vec<u8>>) -> Result<(), Failure> {
     limit_memory_and_cpu(MEMORY_MAX, SECONDS_MAX).map_err(|e| evaluation_failure(&e))?;
-    let mut input = Vec::new();
-    let read = std::io::stdin().take(QUESTION_MAX).read_to_end(&mut input);
+    let mut input = String::new();
+    let read = std::io::stdin()
+        .take(QUESTION_MAX)
+        .read_to_string(&mut input);
     read.map_err(|e| evaluation_failure(&e))?;
-    let question = serde_json::from_slice(&input).map_err(|e| evaluation_failure(&e))?;
-    let verdicts = rego::evaluate_policy(question);
-    let answer = serde_json::to_vec(&verdicts).map_err(|e| evaluation_failure(&e))?;
+    let answer = respond(input).map_err(|e| evaluation_failure(&e))?;
     std::io::stdout()
         .write_all(&answer)
         .map_err(|e| evaluation_failure(&e))

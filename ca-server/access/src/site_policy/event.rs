@@ -55,6 +55,22 @@ const GOVERNED_BEFORE_FORMAT_7: [&str; 24] = [
     "witnesses.change",
 ];
 
+/// The actions that only format 7 has, or subjects to the policy.
+const GOVERNED_SINCE_FORMAT_7: [&str; 6] = [
+    "authority.import",
+    "cluster.migrate-kek",
+    "instance.readmit",
+    "key.create",
+    "kubernetes.connect",
+    "tpm.create",
+];
+
+/// Returns every value that `input.action` can have.
+#[must_use]
+pub fn governed_actions() -> Vec<&'static str> {
+    [&GOVERNED_BEFORE_FORMAT_7[..], &GOVERNED_SINCE_FORMAT_7].concat()
+}
+
 /// Selects the version before or after a change.
 type Side = for<'a> fn(&'a Change, &str) -> &'a [String];
 
@@ -63,7 +79,7 @@ type Side = for<'a> fn(&'a Change, &str) -> &'a [String];
 pub struct PolicyEvent {
     /// When the action was requested, as RFC 3339 in UTC.
     pub time: String,
-    /// The weekday and hour in UTC, provided because calendar functions are not available to the policy.
+    /// The weekday and hour in UTC.
     pub weekday: String,
     pub hour: i64,
     /// SPIFFE ID of the requester.

@@ -1,6 +1,7 @@
 //! The `policy` section.
 
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
 
 use super::files::Declared;
 use super::invalid;
@@ -45,8 +46,17 @@ pub async fn plan(
         {
             return Err(invalid(&file, "its policy has no `package` line"));
         }
-        policy::check(&new, &name).await?;
+        let review = policy::review(&new, &name).await?;
         let compared = (old.as_deref().map(values), values(&new));
+        match policy::accept(&review, &name, target.context).await {
+            // A policy that is already in use must not block changes to other objects.
+            Err(_) if compared.0.as_ref() == Some(&compared.1) => {
+                for error in &review.errors {
+                    print_note(&format!("warning: {name}: {error}"));
+                }
+            }
+            accepted => accepted?,
+        }
         if let Some(change) = plan.put(Kind::Policy, "", compared, Action::Policy(new)) {
             for (_, old, new) in &mut change.fields {
                 (*old, *new) = differing_lines(old, new);

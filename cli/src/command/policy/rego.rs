@@ -3,33 +3,29 @@
 //! Any evaluation error is reported, even in a rule that would not have denied anything, and a policy can never allow
 //! an otherwise forbidden action. The calling process enforces time and memory limits.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
 use mintmark_access::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
+use mintmark_identity::clock::Timestamp;
+use regorus::unstable::{Module, Ref};
 use regorus::{Engine, Value};
 use serde::de::DeserializeOwned;
+
+use super::builtins;
 
 /// The package that a policy must declare.
 const PACKAGE: &str = "data.mintmark";
 /// The rule that yields a set of denial reasons.
-const DENY: &str = "deny";
+pub const DENY: &str = "deny";
 /// The rule that yields a set of required approval counts.
-const APPROVALS: &str = "approvals";
+pub const APPROVALS: &str = "approvals";
 
 /// Evaluates the policy for each event.
 pub fn evaluate_policy(question: PolicyQuery) -> Vec<PolicyVerdict> {
     let PolicyQuery { policy, events } = question;
-    let mut engine = load_policy(policy);
-    let judge = |event: &PolicyEvent| {
-        let engine = engine.as_mut().map_err(|error| error.clone())?;
-        let mut verdict = judge_event(engine, event)?;
-        if let Some(former) = event.under_former_action() {
-            let other = judge_event(engine, &former)?;
-            verdict.approvals = verdict.approvals.max(other.approvals);
-            verdict.deny.extend(other.deny);
-            verdict.deny.sort_unstable();
-            verdict.deny.dedup();
-        }
-        Ok(verdict)
-    };
+    let mut policy = LoadedPolicy::load(policy);
+    let judge = |event: &PolicyEvent| policy.as_mut().map_err(|error| error.clone())?.judge(event);
     let verdicts = events.iter().map(judge);
     let or_error = |error| PolicyVerdict {
         error: Some(error),
@@ -40,16 +36,46 @@ pub fn evaluate_policy(question: PolicyQuery) -> Vec<PolicyVerdict> {
         .collect()
 }
 
-fn load_policy(text: String) -> Result<Engine, String> {
-    let mut engine = Engine::new();
-    engine.set_strict_builtin_errors(true);
-    let package = engine.add_policy("policy".to_owned(), text);
-    match package.map_err(|error| error.to_string())?.as_str() {
-        PACKAGE => Ok(engine),
-        other => Err(format!(
-            "its package has to be `mintmark`, and is `{}`",
-            other.trim_start_matches("data.")
-        )),
+/// A parsed policy.
+pub struct LoadedPolicy {
+    engine: Engine,
+    /// The result of `time.now_ns`: the time of the current event.
+    now_ns: Arc<AtomicI64>,
+}
+
+impl LoadedPolicy {
+    pub fn load(text: String) -> Result<Self, String> {
+        let (mut engine, now_ns) = (Engine::new(), Arc::default());
+        engine.set_strict_builtin_errors(true);
+        builtins::install(&mut engine, Arc::clone(&now_ns)).map_err(|error| error.to_string())?;
+        let package = engine.add_policy("policy".to_owned(), text);
+        match package.map_err(|error| error.to_string())?.as_str() {
+            PACKAGE => Ok(Self { engine, now_ns }),
+            other => Err(format!(
+                "its package has to be `mintmark`, and is `{}`",
+                other.trim_start_matches("data.")
+            )),
+        }
+    }
+
+    pub fn module(&mut self) -> Option<Ref<Module>> {
+        self.engine.get_modules().first().cloned()
+    }
+
+    pub fn judge(&mut self, event: &PolicyEvent) -> Result<PolicyVerdict, String> {
+        let time = event.time.parse::<Timestamp>();
+        let millis = time.map_err(|error| error.to_string())?.unix_millis();
+        self.now_ns
+            .store(millis.saturating_mul(1_000_000), Ordering::Relaxed);
+        let mut verdict = judge_event(&mut self.engine, event)?;
+        if let Some(former) = event.under_former_action() {
+            let other = judge_event(&mut self.engine, &former)?;
+            verdict.approvals = verdict.approvals.max(other.approvals);
+            verdict.deny.extend(other.deny);
+            verdict.deny.sort_unstable();
+            verdict.deny.dedup();
+        }
+        Ok(verdict)
     }
 }
 
@@ -83,14 +109,13 @@ fn read_rule<T: DeserializeOwned>(engine: &mut Engine, rule: &str) -> Result<Opt
     };
     let value = serde_json::to_value(value).map_err(|error| error.to_string())?;
     let value = serde_json::from_value(value);
-    value
-        .map(Some)
-        .map_err(|error| format!("the rule `{rule}` has an invalid result: {error}"))
+    value.map(Some).map_err(|error| {
+        format!("the rule `{rule}` has an invalid result: {error}; write `{rule} contains … if …`")
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use mintmark_identity::clock::Timestamp;
     use mintmark_proto::mintmark::audit::v1::{Change, FieldChange};
 
     use super::*;
@@ -140,6 +165,44 @@ approvals contains 2 if payments
         assert_eq!((payments.approvals, payments.deny.len()), (2, 0));
         let refused = judge(POLICY, "/payments/api", saturday);
         assert_eq!(refused.deny, ["payments change on working days only"]);
+    }
+
+    #[test]
+    fn the_current_time_is_that_of_each_event() {
+        let policy =
+            "package mintmark\ndeny contains time.weekday([time.now_ns(), \"Pacific/Auckland\"])";
+        let event = |ms| PolicyEvent::new(&Change::default(), "", Timestamp::from_unix_millis(ms));
+        // A Wednesday and a Saturday afternoon in UTC.
+        let verdicts = evaluate_policy(PolicyQuery {
+            policy: policy.to_owned(),
+            events: vec![event(1_798_039_012_000), event(1_798_298_212_000)],
+        });
+        let days: Vec<_> = verdicts.into_iter().flat_map(|one| one.deny).collect();
+        assert_eq!(days, ["Thursday", "Sunday"]);
+    }
+
+    #[test]
+    fn each_group_of_built_in_functions_works() {
+        for condition in [
+            r#"glob.match("spiffe://example.org/w**", ["/"], input.entry.spiffe_id)"#,
+            r#"not glob.match("unix:*", [":"], "unix:uid:0")"#,
+            r#"not glob.match("*", [], "a.b"); glob.match("*", null, "a.b")"#,
+            r#"glob.match(glob.quote_meta("[a]?"), [], "[a]?")"#,
+            r#"regex.match(`(?i)^SPIFFE://\w+`, input.entry.spiffe_id)"#,
+            r#"net.cidr_contains("10.0.0.0/8", "10.1.2.3")"#,
+            r#"semver.compare("1.10.0", "1.9.0") == 1"#,
+            r#"base64.decode("YQ==") == hex.decode("61"); urlquery.encode("/") == "%2F""#,
+            r#"time.parse_duration_ns("1s") == 1000000000"#,
+            r#"walk(input, [_, "spiffe://example.org/node"])"#,
+        ] {
+            let policy = format!("package mintmark\ndeny contains \"x\" if {{ {condition} }}");
+            let verdict = judge(&policy, "/web", 0);
+            assert_eq!(
+                (verdict.deny.len(), verdict.error),
+                (1, None),
+                "{condition}"
+            );
+        }
     }
 
     #[test]
