@@ -45,7 +45,7 @@ use self::query_limiter::{CallerQueryLimiter, QuerySlot};
 use self::rate_limits::RateLimiters;
 use crate::issuance::admission::Admission;
 use crate::metrics::Metrics;
-use crate::request::denials::DenialRecorder;
+use crate::request::denials::{DenialRecorder, DenialTarget};
 use crate::request_limits::RequestLimits;
 
 /// The staleness limit for requests authorized by a role, so that a revoked role stops working on every server within a
@@ -277,10 +277,8 @@ impl RequestGuard {
     }
 
     /// Records that an agent was denied a secret for one of its workloads.
-    pub fn record_refused_secret(&self, caller: &Caller) {
-        let refusal = Refusal::NotAuthorized;
-        self.denials
-            .record_refusal(caller, "secret.release", refusal);
+    pub fn record_refused_secret(&self, caller: &Caller, target: DenialTarget) {
+        self.denials.record_secret_denial(caller, target);
     }
 
     /// Checks that an agent may renew its SVID by key. One that can re-attest must do so, unless it attested within

@@ -9,6 +9,7 @@ use mintmark_access::proposer::Proposer;
 use mintmark_governance::workload_secret::{SECRET_VALUE_MAX, SecretName};
 use mintmark_identity::entry::EntryId;
 use mintmark_identity::secret::SecretBytes;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::raft::v1::{
     ChangeSecretAccess, CreateSecret, DeleteSecret, Refusal, ReleaseSecret, UpdateSecret, command,
 };
@@ -18,6 +19,7 @@ use mintmark_signer::{SealedSecret, SecretVault};
 use mintmark_state::{FORMAT_RELEASE_0_3, State};
 use tonic::{Request, Response, Status};
 
+use crate::request::denials::DenialTarget;
 use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::{RequestGuard, check_accepted, parse_idempotency_key};
 
@@ -174,12 +176,13 @@ impl wire::secrets_server::Secrets for SecretsService {
         let entry_ids: Vec<EntryId> = entry_ids
             .collect::<Result<_, _>>()
             .map_err(|error| ApiError::invalid("entry_ids", error))?;
-        permit.agent().ok_or_else(missing_agent_error)?;
+        let agent = permit.agent().ok_or_else(missing_agent_error)?;
         let proposer = permit.proposer();
         let released = self.release(&proposer, &name, Some(&entry_ids), known);
         let released = released.await.inspect_err(|error| {
             if matches!(error, ApiError::Refused { .. }) {
-                self.guard.record_refused_secret(&caller);
+                let target = self.denial_target(&agent.id, &name, &entry_ids);
+                self.guard.record_refused_secret(&caller, target);
             }
         });
         let (version, value) = released?;
@@ -228,6 +231,23 @@ impl SecretsService {
         let body = command::Body::ChangeSecretAccess(change);
         self.guard.propose(proposer.clone(), body, key).await?;
         self.find(&name)
+    }
+
+    /// Names the secret and the workload of a denied release, as far as the state confirms them. A name that no secret
+    /// has may be a value that was typed in its place.
+    fn denial_target(&self, agent: &SpiffeId, name: &SecretName, ids: &[EntryId]) -> DenialTarget {
+        let now = self.guard.host.clock.now();
+        self.guard.consensus.read(|state| {
+            let mut entries = ids.iter().filter_map(|id| state.entry(id));
+            let entry = entries.find(|entry| state.is_authorized(agent, entry, now));
+            DenialTarget {
+                subject: match state.secret(name) {
+                    Some(_) => format!("secret/{name}"),
+                    None => "secret/(unknown)".to_owned(),
+                },
+                entry: entry.map(|entry| (entry.id.to_string(), entry.spiffe_id.to_string())),
+            }
+        })
     }
 
     /// Looks up a secret that the caller has just changed.

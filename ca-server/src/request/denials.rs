@@ -1,30 +1,42 @@
 //! Audits requests that were denied before they became a command. `apply()` audits rejected commands and intents.
 //!
-//! The first denial of each kind is recorded immediately and further ones are summarized once a minute, so that a
+//! The first denials of each kind are recorded immediately and further ones are summarized once a minute, so that a
 //! caller cannot flood the log. A background task does the writing, so a denial never waits for the log. Input from
 //! unauthenticated callers is never recorded, because it may be a mistyped secret.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mintmark_access::{AccessDenied, Action, Caller, CallerIdentity};
 use mintmark_consensus::Consensus;
+use mintmark_events::document::summary_reason;
 use mintmark_proto::mintmark::raft::v1::{Actor, RecordDenial, Refusal, actor, command};
 use mintmark_runtime::request_log;
 use mintmark_runtime::task::Tasks;
-use mintmark_state::refusal_code;
+use mintmark_state::{State, refusal_code};
 use tokio::sync::mpsc;
 
 use super::admin_socket_uses::AdminSocketUseRecorder;
 
 /// The period over which denials of one kind are summarized.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of distinct kinds per period, counted separately for authenticated and unauthenticated callers. Each
-/// kind can cause two events, including its summary. All further kinds share one summary.
+/// Maximum number of distinct kinds per period, counted separately for authenticated and unauthenticated callers. All
+/// further kinds share one summary.
 const KINDS_MAX: usize = 32;
-/// Maximum number of denials waiting to be recorded.
-const QUEUE_MAX: usize = 2 * (2 * KINDS_MAX + 1);
+/// Maximum number of targets that get an event of their own, per kind and period.
+const TARGETS_MAX: usize = 8;
+/// Maximum number of denials waiting to be recorded. Only authenticated callers have targets.
+const QUEUE_MAX: usize = KINDS_MAX * (TARGETS_MAX + 1);
+
+/// The object of a denied request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DenialTarget {
+    /// The subject that the audit event would have if the request were accepted.
+    pub subject: String,
+    /// The ID and SPIFFE ID of the entry involved, if any.
+    pub entry: Option<(String, String)>,
+}
 
 /// The key by which denials are aggregated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,53 +49,77 @@ struct DenialGroup {
 }
 
 impl DenialGroup {
-    fn leaf(&self, more: Option<u64>) -> RecordDenial {
-        let reason = self.reason.to_owned();
-        RecordDenial {
+    fn leaf(&self, target: Option<DenialTarget>) -> RecordDenial {
+        let plain = RecordDenial {
             action: self.action.clone(),
             subject: self.subject.clone(),
-            reason: more.map_or(reason, |more| {
-                format!("{} ({more} more within a minute)", self.reason)
-            }),
+            reason: self.reason.to_owned(),
+            ..RecordDenial::default()
+        };
+        let Some(DenialTarget { subject, entry }) = target else {
+            return plain;
+        };
+        let (entry_id, spiffe_id) = entry.unwrap_or_default();
+        RecordDenial {
+            requester: self.subject.clone(),
+            subject,
+            entry_id,
+            spiffe_id,
+            ..plain
         }
     }
+
+    fn summary(&self, more: u64) -> RecordDenial {
+        RecordDenial {
+            reason: summary_reason(self.reason, more),
+            ..self.leaf(None)
+        }
+    }
+}
+
+/// The denials of one kind in the current period.
+#[derive(Debug, Default)]
+struct Repeats {
+    /// The targets that have an event of their own.
+    recorded: BTreeSet<Option<DenialTarget>>,
+    /// The number of denials without one.
+    more: u64,
 }
 
 /// The number of repeats of each kind of denial in the current period.
 #[derive(Debug, Default)]
 struct DenialCounts {
-    kinds: BTreeMap<DenialGroup, u64>,
+    kinds: BTreeMap<DenialGroup, Repeats>,
     /// Denials of kinds beyond the limit.
     others: u64,
 }
 
 impl DenialCounts {
-    /// Counts a denial. Returns true if it is the first of its kind and must be recorded now.
-    fn count(&mut self, kind: &DenialGroup) -> bool {
-        if let Some(more) = self.kinds.get_mut(kind) {
-            *more = more.saturating_add(1);
-            return false;
-        }
+    /// Counts a denial. Returns true if it must be recorded now.
+    fn count(&mut self, kind: &DenialGroup, target: Option<&DenialTarget>) -> bool {
         let alike = |known: &&DenialGroup| known.is_stranger == kind.is_stranger;
-        if self.kinds.keys().filter(alike).count() >= KINDS_MAX {
+        if !self.kinds.contains_key(kind) && self.kinds.keys().filter(alike).count() >= KINDS_MAX {
             self.others = self.others.saturating_add(1);
             return false;
         }
-        self.kinds.insert(kind.clone(), 0);
-        true
+        let repeats = self.kinds.entry(kind.clone()).or_default();
+        let is_new =
+            repeats.recorded.len() < TARGETS_MAX && repeats.recorded.insert(target.cloned());
+        repeats.more = repeats.more.saturating_add(u64::from(!is_new));
+        is_new
     }
 
     /// Returns the summary events for the period.
     fn leaves(self) -> Vec<(bool, RecordDenial)> {
-        let repeated = self.kinds.into_iter().filter(|(_, more)| *more > 0);
+        let repeated = self.kinds.into_iter().filter(|(_, one)| one.more > 0);
         let mut leaves: Vec<_> = repeated
-            .map(|(kind, more)| (kind.is_stranger, kind.leaf(Some(more))))
+            .map(|(kind, one)| (kind.is_stranger, kind.summary(one.more)))
             .collect();
         if self.others > 0 {
             let others = RecordDenial {
                 action: "denials.others".to_owned(),
-                subject: String::new(),
                 reason: format!("{} of other kinds within a minute", self.others),
+                ..RecordDenial::default()
             };
             leaves.push((true, others));
         }
@@ -94,6 +130,7 @@ impl DenialCounts {
 /// Records denials in the audit log.
 #[derive(Debug, Clone)]
 pub struct DenialRecorder {
+    consensus: Consensus,
     queue: mpsc::Sender<(bool, RecordDenial)>,
     denial_counts: Arc<Mutex<DenialCounts>>,
     /// Records uses of the admin socket, which are not denials but are audited for the same reason.
@@ -107,13 +144,14 @@ impl DenialRecorder {
         let (queue, refusals) = mpsc::channel(QUEUE_MAX);
         let sums = Arc::default();
         let writer = DenialWriter {
-            consensus,
+            consensus: consensus.clone(),
             node_id,
             denial_counts: Arc::clone(&sums),
         };
         let admin_socket_uses = AdminSocketUseRecorder::start(writer.consensus.clone(), tasks);
         tasks.spawn("denials", writer.run(refusals, tasks.cancellation_token()));
         Self {
+            consensus,
             queue,
             denial_counts: sums,
             admin_socket_uses,
@@ -134,24 +172,26 @@ impl DenialRecorder {
         });
     }
 
-    /// Records that the state rejected an authenticated caller's command. `action` is the command's audit action.
-    pub fn record_refusal(&self, caller: &Caller, action: &str, kind: Refusal) {
-        self.note(&DenialGroup {
+    /// Records that an agent was denied a secret for one of its workloads.
+    pub fn record_secret_denial(&self, caller: &Caller, target: DenialTarget) {
+        let kind = DenialGroup {
             is_stranger: false,
-            action: action.to_owned(),
+            action: "secret.release".to_owned(),
             subject: caller.rate_limit_key(),
-            reason: refusal_code(kind),
-        });
+            reason: refusal_code(Refusal::NotAuthorized),
+        };
+        self.note_with_target(&kind, target);
     }
 
     /// Records a denial by the site policy. `action` is the command's audit action.
-    pub fn record_policy_denial(&self, spiffe_id: &str, action: &str) {
-        self.note(&DenialGroup {
+    pub fn record_policy_denial(&self, requester: &str, action: &str, target: DenialTarget) {
+        let kind = DenialGroup {
             is_stranger: false,
             action: action.to_owned(),
-            subject: spiffe_id.to_owned(),
+            subject: requester.to_owned(),
             reason: "policy",
-        });
+        };
+        self.note_with_target(&kind, target);
     }
 
     /// Records that the state rejected an unauthenticated caller's command. `action` is the command's audit action, and
@@ -181,15 +221,22 @@ impl DenialRecorder {
     }
 
     fn note(&self, kind: &DenialGroup) {
-        let is_first = lock(&self.denial_counts).count(kind);
-        if is_first
-            && self
-                .queue
-                .try_send((kind.is_stranger, kind.leaf(None)))
-                .is_err()
-        {
+        self.enqueue(kind, None);
+    }
+
+    fn note_with_target(&self, kind: &DenialGroup, target: DenialTarget) {
+        let is_supported = self.consensus.read(State::records_detailed_denials);
+        self.enqueue(kind, is_supported.then_some(target));
+    }
+
+    fn enqueue(&self, kind: &DenialGroup, target: Option<DenialTarget>) {
+        if !lock(&self.denial_counts).count(kind, target.as_ref()) {
+            return;
+        }
+        let denial = (kind.is_stranger, kind.leaf(target.clone()));
+        if self.queue.try_send(denial).is_err() {
             // The writer is backed up, so leave this denial to the summary.
-            lock(&self.denial_counts).count(kind);
+            lock(&self.denial_counts).count(kind, target.as_ref());
         }
     }
 }
@@ -264,21 +311,38 @@ mod tests {
     #[test]
     fn the_first_refusal_is_written_and_the_others_are_counted() {
         let mut sums = DenialCounts::default();
-        assert!(sums.count(&kind(true, 1)));
-        assert!(!sums.count(&kind(true, 1)));
-        assert!(!sums.count(&kind(true, 1)));
-        assert!(sums.count(&kind(true, 2)));
+        assert!(sums.count(&kind(true, 1), None));
+        assert!(!sums.count(&kind(true, 1), None));
+        assert!(!sums.count(&kind(true, 1), None));
+        assert!(sums.count(&kind(true, 2), None));
         let leaves = sums.leaves();
         assert_eq!(leaves.len(), 1, "one came twice more, the other never");
         assert_eq!(leaves[0].1.reason, "token_unknown (2 more within a minute)");
     }
 
     #[test]
+    fn many_targets_of_one_caller_share_a_summary_and_one_kind() {
+        let mut sums = DenialCounts::default();
+        let target = |number: usize| DenialTarget {
+            subject: number.to_string(),
+            entry: None,
+        };
+        let counted = (0..200).map(|n| sums.count(&kind(false, 1), Some(&target(n / 2))));
+        assert_eq!(counted.filter(|is_new| *is_new).count(), TARGETS_MAX);
+        assert!(sums.count(&kind(false, 2), Some(&target(0))));
+        let leaves = sums.leaves();
+        assert_eq!(leaves, [(false, kind(false, 1).summary(192))]);
+    }
+
+    #[test]
     fn leaves_are_bounded_whatever_strangers_do_and_leave_room_for_others() {
         let mut sums = DenialCounts::default();
-        let refused = (0..10_000).map(|number| sums.count(&kind(true, number)));
+        let refused = (0..10_000).map(|number| sums.count(&kind(true, number), None));
         assert_eq!(refused.filter(|is_first| *is_first).count(), KINDS_MAX);
-        assert!(sums.count(&kind(false, 1)), "an agent that is banned, say");
+        assert!(
+            sums.count(&kind(false, 1), None),
+            "an agent that is banned, say"
+        );
         let leaves = sums.leaves();
         assert_eq!(leaves.len(), 1);
         assert_eq!(

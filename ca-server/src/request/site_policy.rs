@@ -10,7 +10,15 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_state::{FORMAT_GUARDS, State};
 
 use super::RequestGuard;
+use super::denials::DenialTarget;
 use super::error::ApiError;
+
+/// Whether a denial is written to the audit log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Denial {
+    Recorded,
+    Unrecorded,
+}
 
 impl RequestGuard {
     /// Evaluates the policy for an action. The returned proposer carries the policy revision and the number of required
@@ -20,8 +28,31 @@ impl RequestGuard {
     /// [`ApiError::PolicyDenied`], or [`ApiError::PolicyFailed`] if evaluation fails.
     pub async fn evaluate_site_policy(
         &self,
+        proposer: Proposer,
+        action: &Body,
+    ) -> Result<Proposer, ApiError> {
+        self.consult_policy(proposer, action, Denial::Recorded)
+            .await
+    }
+
+    /// Evaluates the policy for a dry run, which leaves no audit event.
+    ///
+    /// # Errors
+    /// As for [`Self::evaluate_site_policy`].
+    pub async fn preview_site_policy(
+        &self,
+        proposer: Proposer,
+        action: &Body,
+    ) -> Result<Proposer, ApiError> {
+        self.consult_policy(proposer, action, Denial::Unrecorded)
+            .await
+    }
+
+    async fn consult_policy(
+        &self,
         mut proposer: Proposer,
         action: &Body,
+        denial: Denial,
     ) -> Result<Proposer, ApiError> {
         let actor = &proposer.actor;
         let now = self.host.clock.now();
@@ -39,7 +70,7 @@ impl RequestGuard {
             None => {
                 let event = |change| PolicyEvent::new(change, &actor.spiffe_id, now);
                 let events = changes.iter().map(event).collect();
-                self.judge(actor, policy.text, events).await?
+                self.judge(actor, policy.text, events, denial).await?
             }
         };
         proposer.actor.policy_revision = policy.revision;
@@ -58,9 +89,13 @@ impl RequestGuard {
         actor: &Actor,
         policy: String,
         events: Vec<PolicyEvent>,
+        denial: Denial,
     ) -> Result<u32, ApiError> {
         let question = PolicyQuery { policy, events };
         let verdicts = self.policy_evaluator.evaluate(&question).await;
+        let objections = verdicts.as_deref().unwrap_or_default();
+        let denies = objections.iter().position(|one| !one.deny.is_empty());
+        let cause = denies.or_else(|| objections.iter().position(|one| one.approvals > 0));
         let decided = verdicts.map_err(ApiError::PolicyFailed).and_then(|all| {
             let reasons: Vec<_> = all.iter().flat_map(|one| one.deny.clone()).collect();
             match reasons.is_empty() {
@@ -81,9 +116,16 @@ impl RequestGuard {
             )),
             decided => decided,
         };
-        if decided.is_err() {
-            let action = question.events.first().map_or("", |event| &event.action);
-            self.denials.record_policy_denial(&actor.spiffe_id, action);
+        if decided.is_err() && denial == Denial::Recorded {
+            // Earlier formats have no target, and name a command by its first event.
+            let is_detailed = self.consensus.read(State::records_detailed_denials);
+            let event = question
+                .events
+                .get(cause.filter(|_| is_detailed).unwrap_or(0));
+            let action = event.map_or("", |event| &event.action);
+            let target = event.map(denial_target).unwrap_or_default();
+            self.denials
+                .record_policy_denial(&actor.spiffe_id, action, target);
         }
         decided
     }
@@ -91,9 +133,28 @@ impl RequestGuard {
     /// Validates a new policy.
     ///
     /// # Errors
-    /// If the policy cannot be evaluated.
+    /// If the policy cannot be evaluated, on this server or on one of the previous release.
     pub async fn check_policy(&self, text: &str) -> Result<(), ApiError> {
-        let checked = self.policy_evaluator.check(text).await;
-        checked.map_err(|why| ApiError::invalid("policy", format!("cannot be used: {why}")))
+        let format = self.consensus.read(State::format_version);
+        let reviewed = self.policy_evaluator.review(text).await;
+        let problem = reviewed.map_or_else(Some, |review| review.rejection(format));
+        match problem {
+            Some(why) => Err(ApiError::invalid(
+                "policy",
+                format!("cannot be used: {why}"),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn denial_target(event: &PolicyEvent) -> DenialTarget {
+    // Other actions with an entry, such as `secret.allow`, have a subject that is not the entry's ID.
+    let ids = event.after.get("entry_id").and_then(|ids| ids.first());
+    let entry_id = ids.or_else(|| event.action.starts_with("entry.").then_some(&event.subject));
+    let entry = event.entry.as_ref().map(|entry| entry.spiffe_id.clone());
+    DenialTarget {
+        subject: event.subject.clone(),
+        entry: entry.map(|spiffe_id| (entry_id.cloned().unwrap_or_default(), spiffe_id)),
     }
 }

@@ -92,13 +92,26 @@ impl AuditTree {
 
 impl State {
     /// Appends a leaf: fills in what every leaf has, bounds it, pushes its hash.
-    pub(crate) fn append_leaf(&mut self, context: &mut ApplyContext<'_>, mut leaf: Leaf) -> u64 {
+    pub(crate) fn append_leaf(&mut self, context: &mut ApplyContext<'_>, leaf: Leaf) -> u64 {
+        self.append_leaf_for(context, leaf, None)
+    }
+
+    /// Appends a leaf. A `requester` is its actor instead of the command's.
+    fn append_leaf_for(
+        &mut self,
+        context: &mut ApplyContext<'_>,
+        mut leaf: Leaf,
+        requester: Option<&str>,
+    ) -> u64 {
         let index = self.audit.frontier.size();
         leaf.version = LEAF_VERSION;
         leaf.index = index;
         leaf.log_index = context.log_index;
         leaf.time_ms = context.now.unix_millis();
         leaf.actor = actor_text(context.actor);
+        if let Some(requester) = requester {
+            requester.clone_into(&mut leaf.actor);
+        }
         if leaf.decision.is_empty() {
             leaf.decision = DECISION_ACCEPTED.to_owned();
         }

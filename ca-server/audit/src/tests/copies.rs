@@ -44,6 +44,7 @@ fn denial(number: u64) -> Body {
         action: "x509.issue".into(),
         subject: format!("spiffe://example.org/{number}"),
         reason: "test".into(),
+        ..RecordDenial::default()
     })
 }
 

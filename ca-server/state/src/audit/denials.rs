@@ -1,6 +1,6 @@
 //! Records refusals that a server decided without the log, such as a failed authentication.
 
-use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordDenial};
 
 use crate::State;
@@ -11,34 +11,59 @@ use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
 
+/// From this format on a denial can name its requester and the entry that it was about.
+const FORMAT_DETAILED_DENIALS: u32 = 7;
+
 impl State {
+    /// Returns true if [`RecordDenial`] may name a requester and an entry.
+    #[must_use]
+    pub fn records_detailed_denials(&self) -> bool {
+        self.format_version() >= FORMAT_DETAILED_DENIALS
+    }
+
     fn record_denial(
         &mut self,
         context: &mut ApplyContext<'_>,
         body: &RecordDenial,
     ) -> Decision<CommandResult> {
+        // Without a parent, only cluster-wide readers see the event. It can name a secret of any scope.
+        let entry = EntryChange {
+            entry_id: body.entry_id.clone(),
+            spiffe_id: body.spiffe_id.clone(),
+            ..EntryChange::default()
+        };
         let leaf = Leaf {
+            entry: Some(entry).filter(|entry| *entry != EntryChange::default()),
             action: body.action.clone(),
             subject: body.subject.clone(),
             decision: DECISION_DENIED.to_owned(),
             reason: body.reason.clone(),
             ..Leaf::default()
         };
-        self.append_leaf(context, leaf);
+        let requester = Some(body.requester.as_str()).filter(|id| !id.is_empty());
+        self.append_leaf_for(context, leaf, requester);
         Ok(CommandResult::default())
     }
 }
 
 impl ReplicatedCommand for RecordDenial {
     fn rules(&self) -> Rules<'_> {
+        let details = [&self.requester, &self.entry_id, &self.spiffe_id];
+        let (min_format, senders) = match details.iter().all(|text| text.is_empty()) {
+            true => (
+                FORMAT_FIRST,
+                vec![
+                    Sender::Server,
+                    Sender::FormerlyAdmin,
+                    Sender::AnyAgent,
+                    Sender::Unauthenticated,
+                ],
+            ),
+            false => (FORMAT_DETAILED_DENIALS, vec![Sender::Server]),
+        };
         Rules {
-            min_format: FORMAT_FIRST,
-            senders: vec![
-                Sender::Server,
-                Sender::FormerlyAdmin,
-                Sender::AnyAgent,
-                Sender::Unauthenticated,
-            ],
+            min_format,
+            senders,
             permission: Needs::NoRole,
             review: Review::Exempt,
             after_restore: AfterRestore::TakesNothingAway,

@@ -205,6 +205,7 @@ fn whatever_a_denied_command_holds_its_leaf_fits() {
         action: huge.clone(),
         subject: huge.clone(),
         reason: huge.clone(),
+        ..RecordDenial::default()
     };
     let mut actor = agent_actor(AGENT);
     actor.spiffe_id.clone_from(&huge);
@@ -298,4 +299,33 @@ fn a_leaf_names_the_request_it_came_from() {
     let stored = applied.result.items[0].entry.clone().unwrap();
     let hash = Sha256::digest(stored.encode_to_vec()).to_vec();
     assert_eq!(last_leaf(&applied).entry.unwrap().entry_sha256, hash);
+}
+
+#[test]
+fn a_denial_names_its_requester_and_entry_only_from_format_7() {
+    let denial = Body::RecordDenial(RecordDenial {
+        action: "secret.release".into(),
+        subject: "secret/db".into(),
+        reason: "not_authorized".into(),
+        requester: spiffe_id_text(AGENT),
+        entry_id: "web".into(),
+        spiffe_id: spiffe_id_text("/web"),
+    });
+    let raise = |format| Body::RaiseFormat(RaiseFormat { format });
+    let mut cluster = TestCluster::new();
+    cluster.accept(local_actor(), raise(5));
+    assert!(!cluster.state.records_detailed_denials());
+    cluster.refuse(server_actor(1), denial.clone(), Refusal::Format);
+
+    cluster.accept(local_actor(), raise(FORMAT_NEWEST));
+    let [leaf] = leaves(&cluster.accept(server_actor(1), denial.clone()))
+        .try_into()
+        .unwrap();
+    assert_eq!(
+        (leaf.actor, &*leaf.decision),
+        (spiffe_id_text(AGENT), "denied")
+    );
+    assert_eq!(leaf.entry.unwrap().spiffe_id, spiffe_id_text("/web"));
+    // An agent cannot attribute a denial to another party.
+    cluster.refuse(agent_actor(AGENT), denial, Refusal::NotAuthorized);
 }

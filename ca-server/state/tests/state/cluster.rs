@@ -29,6 +29,7 @@ pub fn denial() -> Body {
         action: "entry.list".into(),
         subject: spiffe_id_text("/x"),
         reason: "permission_denied".into(),
+        ..RecordDenial::default()
     })
 }
 

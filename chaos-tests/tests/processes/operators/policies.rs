@@ -2,8 +2,10 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
+use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::wait::wait_until;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
 use serde_json::json;
@@ -111,6 +113,7 @@ async fn a_policy_refuses_or_has_others_approve_and_withdrawing_goes_on() {
     let old = made["id"].as_str().unwrap();
     assert_eq!(code(&grace.run(&["entry", "delete", old])), 0);
     grace.run_refused(&["policy", "evaluate"], 1, &["MM-3711"]);
+    assert_mistakes_are_reported(&dev, file);
     dev.json(&["policy", "remove"]);
     grace.json(&words(&create("/db", "unix:uid:1")));
 }
@@ -120,6 +123,81 @@ fn policy_of_the_guide() -> &'static str {
     let guide = include_str!("../../../../docs/guides/policies.md");
     let (_, rest) = guide.split_once("```rego\n").unwrap();
     rest.split_once("```").unwrap().0
+}
+
+fn assert_denials_name_their_targets(dev: &DevCluster, root: &str) {
+    for secret in ["A=password", "A=hunter2"] {
+        assert_ne!(
+            code(&dev.run(&["run", "--secret", secret, "--", "true"])),
+            0
+        );
+    }
+    let denied = |subject: &str| {
+        let listed = dev.run(&["audit", "list", "--denied", "-o", "json"]).stdout;
+        let listed = String::from_utf8(listed).unwrap();
+        assert!(!listed.contains("hunter2"), "{listed}");
+        let line = listed.lines().find(|line| line.contains(subject))?;
+        serde_json::from_str::<serde_json::Value>(line).ok()
+    };
+    // Denials are written in the background, in order.
+    wait_until("the last denial", Duration::from_secs(30), || {
+        denied("secret/(unknown)")
+    });
+    let release = denied("\"secret/password\"").unwrap();
+    assert!(release["actor"].as_str().unwrap().contains("/spire/agent/"));
+    assert!(
+        release["entry"]["spiffe_id"]
+            .as_str()
+            .unwrap()
+            .starts_with(root)
+    );
+    for (path, action) in [
+        ("/payments/api", "entry.create"),
+        ("/payments/db", "svid.mint"),
+    ] {
+        let event = denied(&format!("{root}{path}")).unwrap();
+        assert_eq!(
+            (&event["action"], &event["reason"]),
+            (&json!(action), &json!("policy"))
+        );
+        assert!(
+            event["actor"].as_str().unwrap().contains("/operator/"),
+            "{event}"
+        );
+    }
+}
+
+/// Gives `policy try`, `policy set` and `apply` the same mistakes.
+fn assert_mistakes_are_reported(dev: &DevCluster, file: &str) {
+    let declared = format!("{file}.yaml");
+    std::fs::write(&declared, "policy_file: policy.rego\n").unwrap();
+    let commands: [&[&str]; 3] = [
+        &["policy", "try", file],
+        &["apply", "-f", &declared],
+        &["policy", "set", file],
+    ];
+    for (condition, exit, expected) in [
+        (
+            "starts_with(input.entry.spiffe_id, \"x\")",
+            2,
+            "did you mean `startswith`?",
+        ),
+        ("input.entry.selector", 0, "did you mean `selectors`?"),
+    ] {
+        std::fs::write(
+            file,
+            format!("package mintmark\ndeny contains \"no\" if {condition}\n"),
+        )
+        .unwrap();
+        for command in commands {
+            let output = dev.run(command);
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                code(&output) == exit && said.contains(expected),
+                "{command:?}: {said}"
+            );
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,6 +241,11 @@ async fn the_policy_of_the_guide_guards_every_way_to_payments() {
         grace.run_refused(&words(way), 4, &["MM-1374", "approvals are off"]);
     }
     grace.json(&words(&create("/mine", "/web")));
+    for root in ["unix:uid:0", "unix:user:root", "unix:path:/usr/bin/pay"] {
+        let line = create("/mine", "/payments/api").replace("unix:uid:7", root);
+        grace.run_refused(&words(&line), 4, &["MM-1374", "never run as root"]);
+    }
+    assert_denials_name_their_targets(&dev, &root);
 
     dev.json(&["policy", "remove"]);
     for way in &ways {
