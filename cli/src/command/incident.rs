@@ -14,6 +14,8 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::notice::print_note;
+use mintmark_client::time_format::format_unix_millis;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::compliance::v1 as wire;
@@ -38,14 +40,16 @@ pub enum IncidentCommand {
     /// Open an incident. Notification deadlines count from the time of detection.
     #[command(after_help = "\
 Duties:
-  gdpr      tell the data protection authority within 72 hours (article 33)
-  hipaa     tell those concerned within 60 days (45 CFR 164.404)
-  cndp      notify the Moroccan authority, which is voluntary: 72 hours
-  contract  notify customers within the time that --contract gives
+  gdpr      notify the data protection authority within 72 hours (Article 33)
+  hipaa     notify affected individuals within 60 days (45 CFR 164.404)
+  cndp      notify the Moroccan authority within 72 hours (voluntary)
+  contract  notify customers within the time given by --contract
+  none      no legal deadline applies
 
 Examples:
   mintmark incident open 'API key of the build server leaked' --aware 09:40
   mintmark incident open 'Laptop of an admin stolen' --duty gdpr --duty hipaa --contract 24h
+  mintmark incident open 'Test key committed to a repository' --duty none
 
 The text is stored unencrypted, so do not include personal names. Metrics show the deadlines, and an alert warns of them.")]
     Open(OpenArgs),
@@ -53,7 +57,8 @@ The text is stored unencrypted, so do not include personal names. Metrics show t
     #[command(after_help = "\
 Examples:
   mintmark incident note 3 'Key revoked, no use of it in the log'
-  mintmark incident note 3 'Sent to the authority, reference 2027-114' --done gdpr")]
+  mintmark incident note 3 'Sent to the authority, reference 2027-114' --done gdpr
+  mintmark incident note 3 'No personal data affected, no notification required' --done gdpr")]
     Note {
         /// Incident number.
         #[arg(value_name = "NUMBER")]
@@ -73,7 +78,7 @@ Examples:
         #[arg(value_name = "NUMBER")]
         number: u64,
     },
-    /// Close an incident. It remains in the list.
+    /// Close an incident. Its open deadlines remain until they are marked as done.
     Close {
         /// Incident number.
         #[arg(value_name = "NUMBER")]
@@ -102,7 +107,7 @@ pub struct OpenArgs {
     aware: Option<DetectionTime>,
     /// Notification duty that applies. Can be repeated (default: gdpr).
     #[arg(long = "duty", value_name = "DUTY")]
-    duties: Vec<DutyArg>,
+    duties: Vec<DutyChoice>,
     /// Contractual deadline for notifying customers.
     #[arg(long, value_name = "DURATION")]
     contract: Option<DurationText>,
@@ -141,6 +146,29 @@ impl From<DutyArg> for NotificationDuty {
             DutyArg::Hipaa => Self::Hipaa,
             DutyArg::Cndp => Self::Cndp,
             DutyArg::Contract => Self::Contract,
+        }
+    }
+}
+
+/// A value of `--duty`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum DutyChoice {
+    Gdpr,
+    Hipaa,
+    Cndp,
+    #[value(hide = true)]
+    Contract,
+    None,
+}
+
+impl DutyChoice {
+    const fn duty(self) -> Option<NotificationDuty> {
+        match self {
+            Self::Gdpr => Some(NotificationDuty::Gdpr),
+            Self::Hipaa => Some(NotificationDuty::Hipaa),
+            Self::Cndp => Some(NotificationDuty::Cndp),
+            Self::Contract => Some(NotificationDuty::Contract),
+            Self::None => None,
         }
     }
 }
@@ -198,9 +226,16 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
     let now = context.now();
     let changed = match command {
         IncidentCommand::Open(args) => {
+            let has_default_duty = args.duties.is_empty();
             let incident = Some(args.incident(now)?);
             let asked = wire::OpenIncidentRequest { incident };
-            send_request("open the incident", client.open_incident(asked)).await?
+            let opened = send_request("open the incident", client.open_incident(asked)).await?;
+            if has_default_duty {
+                print_note(
+                    "The GDPR deadline applies by default. Use `--duty none` to open an incident without a legal deadline.",
+                );
+            }
+            opened
         }
         IncidentCommand::Note { number, text, done } => {
             let done = done.map(NotificationDuty::from);
@@ -210,7 +245,8 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
                 done_duty: done.map_or_else(String::new, |duty| duty.name().to_owned()),
                 close: false,
             };
-            send_request("add the note", client.change_incident(asked)).await?
+            let noted = send_request("add the note", client.change_incident(asked)).await;
+            noted.map_err(explain_closed)?
         }
         IncidentCommand::Close { number, text } => {
             let asked = wire::ChangeIncidentRequest {
@@ -219,7 +255,9 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
                 done_duty: String::new(),
                 close: true,
             };
-            send_request("close the incident", client.change_incident(asked)).await?
+            let closed = send_request("close the incident", client.change_incident(asked)).await?;
+            warn_of_open_duties(&closed, now);
+            closed
         }
         IncidentCommand::Show { number } => find(&mut client, number).await?,
         IncidentCommand::List => {
@@ -236,21 +274,44 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
     context.output.print_record(&describe(&changed, now))
 }
 
+fn warn_of_open_duties(incident: &Incident, now: Timestamp) {
+    for duty in incident.duties.iter().filter(|duty| duty.done_at_ms == 0) {
+        let (number, name) = (incident.number, &duty.name);
+        let is_overdue = duty.due_at_ms < now.unix_millis();
+        print_note(&format!(
+            "warning: incident {number} is closed, but its {name} notification {} due at {}. The deadline stays in \
+             `mintmark incident list` until you run `mintmark incident note {number} TEXT --done {name}`",
+            if is_overdue { "was" } else { "is" },
+            format_unix_millis(duty.due_at_ms),
+        ));
+    }
+}
+
+fn explain_closed(failure: Failure) -> Failure {
+    match failure.to_string().contains(" is closed") {
+        true => failure.with_reason(
+            "a closed incident accepts only a note with --done, and only once the cluster's upgrade to 0.4 is finished",
+        ),
+        false => failure,
+    }
+}
+
 impl OpenArgs {
     fn incident(self, now: Timestamp) -> Result<Incident, Failure> {
         let aware_at = self.aware.map_or(now, |time| time.resolve(now));
-        let mut kinds: Vec<NotificationDuty> = self
-            .duties
-            .into_iter()
-            .map(NotificationDuty::from)
-            .collect();
-        if kinds.is_empty() {
+        let choices = self.duties.iter();
+        let mut kinds: Vec<_> = choices.filter_map(|choice| choice.duty()).collect();
+        if self.duties.is_empty() {
             kinds.push(NotificationDuty::Gdpr);
         }
+        if let (true, Some(other)) = (self.duties.contains(&DutyChoice::None), kinds.first()) {
+            let what = format!("`--duty none` contradicts `--duty {}`", other.name());
+            return Err(Failure::new("MM-3940", Exit::Usage, what));
+        }
         if kinds.contains(&NotificationDuty::Contract) && self.contract.is_none() {
-            let what = "the duty `contract` has no time";
+            let what = "the duty `contract` needs a deadline";
             return Err(Failure::new("MM-3682", Exit::Usage, what)
-                .with_next_step("give it: --contract 24h"));
+                .with_next_step("add one, for example `--contract 24h`"));
         }
         kinds.extend(self.contract.map(|_| NotificationDuty::Contract));
         kinds.sort_unstable();
@@ -351,7 +412,7 @@ mod tests {
     #[test]
     fn nobody_notices_an_incident_in_the_future_and_a_contract_has_a_time() {
         let now = Timestamp::from_unix_secs(1_000_000);
-        let refused = |aware: Option<&str>, duties: Vec<DutyArg>| {
+        let refused = |aware: Option<&str>, duties: Vec<DutyChoice>| {
             let args = OpenArgs {
                 text: "a".to_owned(),
                 aware: aware.map(|time| time.parse().unwrap()),
@@ -362,16 +423,18 @@ mod tests {
         };
         for failure in [
             refused(Some("2027-01-31"), vec![]),
-            refused(None, vec![DutyArg::Contract]),
+            refused(None, vec![DutyChoice::Contract]),
         ] {
             assert!(failure.contains("MM-3682"), "{failure}");
         }
+        let failure = refused(None, vec![DutyChoice::None, DutyChoice::Hipaa]);
+        assert!(failure.contains("MM-3940"), "{failure}");
     }
 
     #[test]
     fn each_duty_has_its_deadline_from_when_somebody_noticed() {
         let now = Timestamp::from_unix_secs(1_000_000);
-        let open = |duties: Vec<DutyArg>, contract: Option<&str>| {
+        let open = |duties: Vec<DutyChoice>, contract: Option<&str>| {
             let args = OpenArgs {
                 text: "a".to_owned(),
                 aware: Some("1h".parse().unwrap()),
@@ -386,6 +449,9 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(open(vec![], None), [("gdpr".to_owned(), 72)]);
+        assert!(open(vec![DutyChoice::None], None).is_empty());
+        let contract = [("contract".to_owned(), 24)];
+        assert_eq!(open(vec![DutyChoice::None], Some("24h")), contract);
         let all = [
             ("gdpr".to_owned(), 72),
             ("hipaa".to_owned(), 1_440),
@@ -393,7 +459,7 @@ mod tests {
         ];
         assert_eq!(
             open(
-                vec![DutyArg::Hipaa, DutyArg::Gdpr, DutyArg::Gdpr],
+                vec![DutyChoice::Hipaa, DutyChoice::Gdpr, DutyChoice::Gdpr],
                 Some("24h")
             ),
             all

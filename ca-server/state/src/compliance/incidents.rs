@@ -1,7 +1,8 @@
 //! Incidents with their notes and notification deadlines.
 //!
-//! A deadline never changes, and neither does a closed incident. The list is bounded, and only closed incidents are
-//! dropped from it. Operators send the notifications themselves, and export evidence with `mintmark incident export`.
+//! A deadline never changes. A closed incident changes only when one of its duties is marked as done. The list is
+//! bounded, and only closed incidents are dropped from it. Operators send the notifications themselves, and export
+//! evidence with `mintmark incident export`.
 
 use std::time::Duration;
 
@@ -25,6 +26,12 @@ pub const INCIDENTS_MAX: usize = 200;
 pub const INCIDENT_NOTES_MAX: usize = 100;
 /// Maximum length of a description or note in bytes.
 pub const INCIDENT_TEXT_MAX: usize = 500;
+
+/// From this format on the notification duties of an incident remain open when it is closed, and can be completed.
+const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
+/// How long a missed deadline of a closed incident stays in the metrics. Without a limit, an upgrade would raise an alert
+/// for every incident that was ever closed with an open duty.
+const CLOSED_DEADLINE_ALERT_PERIOD: Duration = Duration::from_hours(7 * 24);
 
 /// An obligation to report an incident.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,19 +106,26 @@ impl IncidentList {
         })
     }
 
-    /// Drops the oldest closed incident if the list is full.
-    fn make_room(&mut self) -> Decision<()> {
+    /// Drops the oldest closed incident if the list is full. With `spares_duties`, those with open duties go last.
+    fn make_room(&mut self, spares_duties: bool) -> Decision<()> {
         if self.incidents.len() < INCIDENTS_MAX {
             return Ok(());
         }
-        let closed = self.incidents.iter().position(|one| one.closed_at_ms != 0);
-        let closed = closed.ok_or_else(|| CommandRefusal::incidents_full(INCIDENTS_MAX))?;
+        let has_duties = |one: &Incident| one.duties.iter().any(|duty| duty.done_at_ms == 0);
+        let all = self.incidents.iter().enumerate();
+        let closed = all.filter(|(_, one)| one.closed_at_ms != 0);
+        let closed = closed.min_by_key(|(_, one)| spares_duties && has_duties(one));
+        let (closed, _) = closed.ok_or_else(|| CommandRefusal::incidents_full(INCIDENTS_MAX))?;
         self.incidents.remove(closed);
         Ok(())
     }
 }
 
 impl State {
+    fn keeps_duties_after_closing(&self) -> bool {
+        self.format_version() >= FORMAT_DUTIES_AFTER_CLOSING
+    }
+
     pub(crate) fn open_incident(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -127,7 +141,8 @@ impl State {
             ));
         }
         let duties = checked_duties(&asked)?;
-        self.incidents.make_room()?;
+        let spares_duties = self.keeps_duties_after_closing();
+        self.incidents.make_room(spares_duties)?;
         let number = self.incidents.last_number.saturating_add(1);
         self.incidents.last_number = number;
         self.incidents.incidents.push(Incident {
@@ -154,10 +169,12 @@ impl State {
     ) -> Decision<CommandResult> {
         self.check_format(FORMAT_RELEASE_0_3)?;
         let number = body.number;
+        let completes_duty = !body.done_duty.is_empty() && !body.close;
+        let is_allowed_after_closing = completes_duty && self.keeps_duties_after_closing();
         let mut all = self.incidents.incidents.iter_mut();
         let incident = all.find(|one| one.number == number);
         let incident = incident.ok_or_else(|| CommandRefusal::no_incident(number))?;
-        if incident.closed_at_ms != 0 {
+        if incident.closed_at_ms != 0 && !is_allowed_after_closing {
             return Err(CommandRefusal::incident_closed(number));
         }
         if body.note.is_empty() && body.done_duty.is_empty() && !body.close {
@@ -247,13 +264,21 @@ impl State {
         self.incidents.incidents.iter()
     }
 
-    /// Returns the outstanding notifications of open incidents, as (incident number, duty, deadline).
+    /// Returns the outstanding notifications to alert on, as (incident number, duty, deadline).
     pub fn pending_notification_duties(
         &self,
     ) -> impl Iterator<Item = (u64, NotificationDuty, Timestamp)> {
-        let open = self.incidents().filter(|one| one.closed_at_ms == 0);
-        open.flat_map(|incident| {
-            let duties = incident.duties.iter().filter(|duty| duty.done_at_ms == 0);
+        // In earlier formats, nothing could end an alert about a closed incident.
+        let includes_closed = self.keeps_duties_after_closing();
+        let oldest = self.last_command_time();
+        let oldest_ms = oldest
+            .saturating_sub(CLOSED_DEADLINE_ALERT_PERIOD)
+            .unix_millis();
+        self.incidents().flat_map(move |incident| {
+            let is_open = incident.closed_at_ms == 0;
+            let duties = incident.duties.iter().filter(move |duty| {
+                duty.done_at_ms == 0 && (is_open || includes_closed && duty.due_at_ms > oldest_ms)
+            });
             duties.filter_map(move |duty| {
                 let due = Timestamp::from_unix_millis(duty.due_at_ms);
                 Some((

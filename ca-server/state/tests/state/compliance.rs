@@ -185,6 +185,53 @@ fn an_incident_keeps_its_deadlines_and_ends_once() {
 }
 
 #[test]
+fn a_duty_outlives_its_incident_from_format_7() {
+    let closed_with_duty = |format| {
+        let mut cluster = crate::privilege::governed(format);
+        let made = incident(&cluster);
+        cluster.accept(local_actor(), open(made));
+        cluster.accept(local_actor(), change(1, "", "", true));
+        cluster
+    };
+    let pending = |cluster: &TestCluster| cluster.state.pending_notification_duties().count();
+    let done = || change(1, "sent", "gdpr", false);
+
+    let mut cluster = closed_with_duty(5);
+    assert_eq!(pending(&cluster), 0);
+    cluster.refuse(local_actor(), done(), Refusal::Conflict);
+
+    let mut cluster = closed_with_duty(7);
+    assert_eq!(pending(&cluster), 1);
+    let close_again = change(1, "", "gdpr", true);
+    cluster.refuse(local_actor(), close_again, Refusal::Conflict);
+    cluster.accept(local_actor(), done());
+    assert_eq!(last_leaf(&cluster).0, "incident.notify");
+    assert_eq!(pending(&cluster), 0);
+
+    // The alert ends a week after the deadline, but the duty can still be completed.
+    let mut cluster = closed_with_duty(7);
+    cluster.sleep(11 * DAY);
+    cluster.accept(local_actor(), Body::RecordReport(report("soc2")));
+    assert_eq!(pending(&cluster), 0);
+    cluster.accept(local_actor(), done());
+}
+
+#[test]
+fn a_full_list_drops_incidents_with_open_duties_last_from_format_7() {
+    for (format, dropped) in [(5, 1), (7, 2)] {
+        let mut cluster = crate::privilege::governed(format);
+        let made = incident(&cluster);
+        for _ in 0..INCIDENTS_MAX {
+            cluster.accept(local_actor(), open(made.clone()));
+        }
+        cluster.accept(local_actor(), change(1, "", "", true));
+        cluster.accept(local_actor(), change(2, "", "gdpr", true));
+        cluster.accept(local_actor(), open(made));
+        assert!(cluster.state.incidents().all(|one| one.number != dropped));
+    }
+}
+
+#[test]
 fn incidents_are_bounded_and_only_closed_ones_go() {
     let mut cluster = TestCluster::with_governance();
     let made = incident(&cluster);

@@ -22,11 +22,13 @@ pub fn describe(incident: &Incident, now: Timestamp) -> Record {
         note_lines.push(format!("{time} {} ({})", note.text, note.by));
     }
     let is_open = incident.closed_at_ms == 0;
-    let pending = incident
-        .duties
-        .iter()
-        .filter(|duty| is_open && duty.done_at_ms == 0);
-    let next = pending.min_by_key(|duty| duty.due_at_ms);
+    // Closing an incident does not discharge its duties.
+    let pending = incident.duties.iter().filter(|duty| duty.done_at_ms == 0);
+    let next = pending.min_by_key(|duty| duty.due_at_ms).map(|duty| {
+        let is_overdue = duty.due_at_ms < now.unix_millis();
+        let mark = if is_overdue { " (overdue)" } else { "" };
+        format!("{} {}{mark}", duty.name, format_unix_millis(duty.due_at_ms))
+    });
     record! {
         "number": incident.number => column("NUMBER"), label("incident");
         "text": incident.text => label("text");
@@ -36,7 +38,7 @@ pub fn describe(incident: &Incident, now: Timestamp) -> Record {
         "closed_at": format_optional_unix_millis(incident.closed_at_ms) => optional;
         "duties": duties => label("duties"), text(duty_lines.join("\n"));
         "notes": notes => label("notes"), text(note_lines.join("\n"));
-        _: next.map(|duty| format!("{} {}", duty.name, format_unix_millis(duty.due_at_ms))) => column("NEXT DEADLINE");
+        _: next => column("NEXT DEADLINE");
         _: incident.text => column("TEXT");
     }
 }
