@@ -1,4 +1,4 @@
-//! `mintmark report`: creates and verifies compliance reports.
+//! `mintmark report`: creates and verifies evidence for audits.
 
 use std::path::{Path, PathBuf};
 
@@ -20,25 +20,25 @@ use super::audit::LogKeyArgs;
 /// Subcommands of `mintmark report`.
 #[derive(Debug, Subcommand)]
 pub enum ReportCommand {
-    /// Report on the SOC 2 Trust Services Criteria.
+    /// Collect evidence for the SOC 2 Trust Services Criteria.
     #[command(after_help = EXAMPLES)]
     Soc2(ReportArgs),
-    /// Report on ISO/IEC 27001:2022 Annex A.
+    /// Collect evidence for ISO/IEC 27001:2022 Annex A.
     #[command(name = "iso-27001", after_help = EXAMPLES)]
     Iso27001(ReportArgs),
-    /// Report on the GDPR.
+    /// Collect evidence for the GDPR.
     #[command(after_help = EXAMPLES)]
     Gdpr(ReportArgs),
-    /// Report on the HIPAA Security Rule.
+    /// Collect evidence for the HIPAA Security Rule.
     #[command(after_help = EXAMPLES)]
     Hipaa(ReportArgs),
-    /// Report on the NIST Cybersecurity Framework 2.0.
+    /// Collect evidence for the NIST Cybersecurity Framework 2.0.
     #[command(after_help = EXAMPLES)]
     NistCsf(ReportArgs),
-    /// Report on Moroccan Law 09-08.
+    /// Collect evidence for Moroccan Law 09-08.
     #[command(name = "law-09-08", after_help = EXAMPLES)]
     Law0908(ReportArgs),
-    /// List every algorithm and key in use.
+    /// List the keys in use and their algorithms.
     #[command(after_help = "\
 Examples:
   mintmark report crypto
@@ -81,7 +81,7 @@ pub struct ReportArgs {
     /// Start of the reporting period, such as 90d, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "90d")]
     since: DateOrAge,
-    /// End of the reporting period (default: now).
+    /// End of the reporting period, exclusive: 2027-04-01 ends with March 31 (default: now).
     #[arg(long, value_name = "TIME")]
     until: Option<DateOrAge>,
 }
@@ -127,6 +127,7 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
     }
     let channel = context.args.connect_server(&context.host).await?;
     let assessment = Assessment::run(kind, since..until, now, &channel).await?;
+    print_warnings(&assessment.report.warnings);
     if output.wants_html() {
         return output.print_raw(&assessment.seal(FileFormat::Html).await?);
     }
@@ -141,17 +142,28 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
             _: control => flatten;
             _: control.control => column("CONTROL");
             _: control.title => column("TITLE");
-            _: control.answer.name() => column("ANSWER");
+            _: control.answer.label() => column("ANSWER");
             _: control.gaps.join("\n") => column("GAPS");
             _: figures.join("\n") => wide("FIGURES");
         }
     });
     output.print_records(controls, "controls")?;
+    let period = report.covered.map_or_else(
+        || "no part of the requested period".to_owned(),
+        |period| format!("{} to {}", period.since, period.until),
+    );
     print_note(&format!(
-        "{}, {} to {}, covering {}. Use -o html or -o json for a file that auditors can verify.",
-        report.title, report.since, report.until, report.scope
+        "Evidence for {}, from {}. The audit log covers {period}.\n\
+         Use -o wide for the figures, and -o html or -o json for a file that auditors can verify.",
+        report.title, report.scope
     ));
     Ok(())
+}
+
+fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_note(&format!("warning: {warning}"));
+    }
 }
 
 async fn list_keys(context: &Context) -> Result<(), Failure> {
@@ -167,12 +179,14 @@ async fn list_keys(context: &Context) -> Result<(), Failure> {
             _: key.name => column("KEY");
             _: key.id => column("ID");
             _: key.state => column("STATE");
-            _: key.algorithms.join(", ") => column("ALGORITHMS");
+            _: key.algorithm_names() => column("ALGORITHMS");
             _: key.until => column("UNTIL");
             _: key.purpose => wide("PURPOSE");
         }
     });
-    context.output.print_records(keys, "keys")
+    context.output.print_records(keys, "keys")?;
+    print_note(&inventory.notes.join("\n"));
+    Ok(())
 }
 
 /// Verifies a report file and prints the result.
@@ -193,12 +207,16 @@ pub fn verify_report(
     let (report, event) = (verified.report, verified.record);
     let recorded_at = Timestamp::from_unix_millis(event.time_ms).to_string();
     let samples = report.samples.len();
+    let covered = report.covered.as_ref();
+    let covered = covered.map(|period| format!("{} to {}", period.since, period.until));
     context.output.print_record(&record! {
         "valid": true;
         "report": report.framework;
         "since": report.since;
         "until": report.until;
         _: format!("{} from {} to {}", report.framework, report.since, report.until) => label("report");
+        "covered": report.covered => optional_label("covered"), text(covered.unwrap_or_default());
+        "warnings": report.warnings => optional_label("warnings"), text(report.warnings.join("\n"));
         "scope": report.scope => label("about");
         "recorded_at": recorded_at => label("recorded"), text(format!("{recorded_at} by {}", event.actor));
         "recorded_by": event.actor;

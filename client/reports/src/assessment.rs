@@ -1,5 +1,6 @@
-//! Assesses the controls of a framework against the cluster's state and audit log.
+//! Collects the evidence for a framework's controls from the cluster's state and audit log.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use mintmark_client::failure::Failure;
@@ -7,13 +8,18 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_verifier::search::read_leaves_between;
 use tonic::transport::Channel;
 
-use super::controls::{Control, load_framework};
+use super::access::{list_access, operator_names};
+use super::controls::{Control, Statement, load_framework};
+use super::coverage::LogHistory;
 use super::document::{ControlAssessment, ControlStatus, FORMAT, QueryResult, Report};
 use super::facts::ClusterFacts;
 use super::leaf_queries::LeafCounts;
 use super::log_proofs::LogProver;
 use super::state_queries::STATE_QUERIES;
 use super::{html, seal};
+
+pub const DEVELOPMENT_WARNING: &str =
+    "This is a development cluster. It is not evidence about a production system.";
 
 #[derive(Debug, Clone, Copy)]
 pub enum FileFormat {
@@ -40,25 +46,40 @@ impl Assessment {
         let framework = load_framework(kind)?;
         let facts = ClusterFacts::read(channel).await?;
         let mut counts = LeafCounts::new();
+        let mut history = LogHistory::read(period.start, &facts, channel).await?;
         read_leaves_between(period.clone(), channel, |leaf| {
+            history.observe(&leaf);
             counts.observe(leaf);
             Ok(())
         })
         .await?;
         let prover = LogProver::connect(channel).await?;
-        let assess = |control| ControlAssessment::new(control, &facts, &counts, now);
+        let cluster = facts.cluster_wide.as_ref();
+        let development = cluster.map(|cluster| cluster.settings().development);
+        let mut warnings = history.warnings(&period, now);
+        if development == Some(true) {
+            warnings.insert(0, DEVELOPMENT_WARNING.to_owned());
+        }
+        let covered = history.covered(&period, now);
+        let has_log = covered.is_some();
+        let assess = |control| ControlAssessment::new(control, &facts, &counts, has_log, now);
         let trust_domain = prover.origin().split('/').next().unwrap_or_default();
         let report = Report {
             format: FORMAT.to_owned(),
             framework: framework.kind,
             title: framework.title,
             trust_domain: trust_domain.to_owned(),
+            development,
+            covered,
+            warnings,
             since: period.start.to_string(),
             until: period.end.to_string(),
             made_at: now.to_string(),
             made_by: facts.caller.clone(),
             scope: facts.describe_scope(),
             leaves: counts.leaves,
+            access: cluster.map_or_else(Vec::new, |cluster| list_access(cluster, now)),
+            names: names_in_report(&facts, &counts),
             controls: framework.controls.iter().map(assess).collect(),
             samples: Vec::new(),
             log_origin: prover.origin().to_owned(),
@@ -102,9 +123,43 @@ impl Assessment {
     }
 }
 
+/// Returns the names of the author and of the operators in the samples. Other names stay out of the file.
+fn names_in_report(facts: &ClusterFacts, counts: &LeafCounts) -> BTreeMap<String, String> {
+    let cluster = facts.cluster_wide.as_ref();
+    let mut known = cluster.map(operator_names).unwrap_or_default();
+    if !facts.caller_name.is_empty() {
+        known.insert(facts.caller.clone(), facts.caller_name.clone());
+    }
+    let parties = counts.samples();
+    let parties = parties.flat_map(|leaf| [&leaf.actor, &leaf.subject]);
+    parties
+        .chain([&facts.caller])
+        .filter_map(|id| {
+            // The subject of an operator event is `operator/ID`, the end of the operator's SPIFFE ID.
+            let name = match (id.starts_with("operator/"), cluster) {
+                (true, Some(cluster)) => {
+                    let domain = &cluster.status.trust_domain;
+                    known.get(&format!("spiffe://{domain}/mintmark/{id}"))
+                }
+                _ => known.get(id),
+            };
+            Some((id.clone(), name?.clone()))
+        })
+        .collect()
+}
+
 impl ControlAssessment {
-    fn new(control: &Control, facts: &ClusterFacts, counts: &LeafCounts, now: Timestamp) -> Self {
+    fn new(
+        control: &Control,
+        facts: &ClusterFacts,
+        counts: &LeafCounts,
+        has_log: bool,
+        now: Timestamp,
+    ) -> Self {
         let (mut query_results, mut gaps) = (Vec::<QueryResult>::new(), Vec::new());
+        if !has_log && !control.topics.is_empty() {
+            gaps.push("There is no audit log for the requested period.".to_owned());
+        }
         let names = control
             .topics
             .iter()
@@ -122,6 +177,11 @@ impl ControlAssessment {
             (false, true) => ControlStatus::Evidenced,
             (false, false) => ControlStatus::Gap,
         };
+        let applies = |statement: &&Statement| {
+            let cluster = facts.cluster_wide.as_ref();
+            let feature = statement.requires;
+            feature.is_none_or(|feature| cluster.is_some_and(|one| feature.is_in_use(one)))
+        };
         let out_of_scope = control.topics.iter().map(|topic| &topic.out_of_scope);
         let out_of_scope = out_of_scope.chain([&control.out_of_scope]);
         Self {
@@ -132,7 +192,9 @@ impl ControlAssessment {
             product_behavior: control
                 .topics
                 .iter()
-                .map(|topic| topic.product_behavior.clone())
+                .flat_map(|topic| &topic.statements)
+                .filter(applies)
+                .map(|statement| statement.text.clone())
                 .collect(),
             query_results,
             gaps,
@@ -151,28 +213,30 @@ fn answer_query(
     counts: &LeafCounts,
     now: Timestamp,
 ) -> (QueryResult, Option<String>) {
-    let figure = |summary: String| QueryResult {
+    let figure = |summary: String, definition: &str| QueryResult {
         query: name.to_owned(),
         summary,
+        definition: definition.to_owned(),
         count: None,
         leaves: Vec::new(),
     };
     if let Some((query, found)) = counts.get(name) {
         let counted = QueryResult {
             count: Some(found.count),
-            ..figure(query.summarize(found.count))
+            ..figure(query.summarize(found.count), query.definition)
         };
         return (counted, None);
     }
     let query = STATE_QUERIES.iter().find(|query| query.name == name);
+    let definition = query.map_or("", |query| query.definition);
     match (query, &facts.cluster_wide) {
         (Some(query), Some(cluster)) => {
             let answer = (query.evaluate)(cluster, now);
-            (figure(answer.summary), answer.gap)
+            (figure(answer.summary, definition), answer.gap)
         }
-        _ => (
-            figure("This information requires a cluster-wide role.".to_owned()),
-            None,
-        ),
+        _ => {
+            let summary = "Not visible without a cluster-wide role".to_owned();
+            (figure(summary, definition), None)
+        }
     }
 }

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use mintmark_client::failure::{Exit, Failure};
 use serde::Deserialize;
 
+use super::state_queries::Feature;
+
 const CONTROLS: &str = include_str!("controls.toml");
 
 #[derive(Debug, Deserialize)]
@@ -20,9 +22,18 @@ struct ControlFile {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ControlTopic {
-    pub product_behavior: String,
+    pub statements: Vec<Statement>,
     pub evidence_queries: Vec<String>,
     pub out_of_scope: String,
+}
+
+/// A description of the product's behaviour.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Statement {
+    pub text: String,
+    /// The statement is made only about a cluster that uses this feature.
+    pub requires: Option<Feature>,
 }
 
 #[derive(Debug, Deserialize)]

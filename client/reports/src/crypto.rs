@@ -1,63 +1,34 @@
-//! Lists the algorithms and keys in use, and renders them as a CycloneDX inventory (CBOM).
+//! Lists the keys in use with their algorithms, and renders them as a CycloneDX inventory (CBOM).
 //!
-//! Keys are read from the cluster's current state. The output contains no secrets, and nothing from which a secret can
-//! be derived.
+//! The algorithm of each CA and JWT key is read from its public key. The output contains no secrets, and nothing from
+//! which a secret can be derived.
 
-use std::collections::BTreeSet;
+mod algorithm;
+
+use std::collections::BTreeMap;
 
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::svid::x509::subject::format_distinguished_name;
+use mintmark_identity::svid::x509::{CaCertificate, Certificate};
 use mintmark_proto::mintmark::audit::v1::GetLogInfoRequest;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;
+use mintmark_proto::mintmark::cluster::v1::Member;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 
+use self::algorithm::*;
+use super::assessment::DEVELOPMENT_WARNING;
 use super::facts::{ClusterFacts, ClusterWideFacts};
 
-/// An algorithm as described in CycloneDX.
-struct Algorithm {
-    name: &'static str,
-    primitive: &'static str,
-    /// Classical security level in bits.
-    classical: u32,
-    /// NIST post-quantum security category, or 0 for none.
-    quantum: u32,
-    functions: &'static [&'static str],
-}
-
-const fn algorithm(
-    name: &'static str,
-    primitive: &'static str,
-    classical: u32,
-    quantum: u32,
-    functions: &'static [&'static str],
-) -> Algorithm {
-    Algorithm {
-        name,
-        primitive,
-        classical,
-        quantum,
-        functions,
-    }
-}
-
-const SIGN: &[&str] = &["keygen", "sign", "verify"];
-const ENCRYPT: &[&str] = &["encrypt", "decrypt"];
-const ENCAPSULATE: &[&str] = &["keygen", "encapsulate", "decapsulate"];
-
-/// The known algorithms. A report lists only those that the cluster uses.
-const ALGORITHMS: &[Algorithm] = &[
-    algorithm("ECDSA-P256-SHA256", "signature", 128, 0, SIGN),
-    algorithm("Ed25519", "signature", 128, 0, SIGN),
-    algorithm("ML-DSA-65", "signature", 192, 3, SIGN),
-    algorithm("X25519", "key-agree", 128, 0, &["keygen", "keyderive"]),
-    algorithm("ML-KEM-768", "kem", 192, 3, ENCAPSULATE),
-    algorithm("AES-256-GCM", "ae", 256, 5, ENCRYPT),
-    algorithm("HKDF-SHA256", "kdf", 256, 5, &["keyderive"]),
-    algorithm("SHA-256", "hash", 128, 2, &["digest"]),
-    algorithm("Argon2id", "kdf", 128, 1, &["keyderive"]),
+/// What the servers do not report, and the inventory therefore cannot list.
+const LIMITS: [&str; 3] = [
+    "Argon2id and scrypt are used only where a passphrase protects a key. Key services do not report their wrapping algorithm.",
+    "TLS lists the algorithms that Mintmark components negotiate with each other. Other clients can also negotiate AES-128-GCM, ChaCha20-Poly1305 and classical key exchange. Outbound connections use TLS 1.2 if a process lists the host in MINTMARK_TLS12_HOSTS.",
+    "Not listed: keys in CSRs from other clients, and the keys of federation partners, identity providers, witnesses and node attestors.",
 ];
 
 /// A key or protocol that uses algorithms.
@@ -67,18 +38,22 @@ pub struct KeyUse {
     /// A public identifier, never the key itself.
     pub id: String,
     pub purpose: String,
-    pub algorithms: Vec<&'static str>,
-    /// CycloneDX type: public-key, private-key, secret-key, or protocol for TLS.
+    algorithms: Vec<Algorithm>,
+    /// CycloneDX type: public-key, private-key, secret-key, key, or protocol for TLS.
     kind: &'static str,
     /// CycloneDX key state.
     pub state: &'static str,
     pub until: Option<String>,
+    /// Whether the private key may be outside Mintmark, for example in an HSM.
+    is_external: bool,
 }
 
 /// The keys that a cluster uses.
 #[derive(Debug)]
 pub struct CryptoInventory {
     pub keys: Vec<KeyUse>,
+    /// Limits of the inventory that a reader must know.
+    pub notes: Vec<&'static str>,
     trust_domain: String,
 }
 
@@ -93,24 +68,27 @@ impl CryptoInventory {
         })?;
         let mut audit = AuditClient::new(channel.clone());
         let log = send_request("read the log", audit.get_log_info(GetLogInfoRequest {})).await?;
+        let development = cluster.settings().development;
+        let development = development.then_some(DEVELOPMENT_WARNING);
         Ok(Self {
+            notes: development.into_iter().chain(LIMITS).collect(),
             keys: keys_in_use(&cluster, &log.origin, &log.vkey),
             trust_domain: cluster.status.trust_domain,
         })
     }
 
     pub fn to_cyclonedx(&self, now: Timestamp) -> Value {
-        to_cyclonedx(&self.keys, &self.trust_domain, now)
+        to_cyclonedx(&self.keys, &self.notes, &self.trust_domain, now)
     }
 }
 
-fn signing(is_hybrid: bool) -> Vec<&'static str> {
-    let mut algorithms = vec!["ECDSA-P256-SHA256"];
-    algorithms.extend(is_hybrid.then_some("ML-DSA-65"));
+fn signing(native: Algorithm, is_hybrid: bool) -> Vec<Algorithm> {
+    let mut algorithms = vec![native];
+    algorithms.extend(is_hybrid.then_some(ML_DSA_65));
     algorithms
 }
 
-fn key(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) -> KeyUse {
+fn key(name: &str, id: String, purpose: &str, algorithms: Vec<Algorithm>) -> KeyUse {
     KeyUse {
         name: name.to_owned(),
         id,
@@ -119,10 +97,11 @@ fn key(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) -> 
         kind: "private-key",
         state: "active",
         until: None,
+        is_external: false,
     }
 }
 
-fn secret(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) -> KeyUse {
+fn secret(name: &str, id: String, purpose: &str, algorithms: Vec<Algorithm>) -> KeyUse {
     KeyUse {
         kind: "secret-key",
         ..key(name, id, purpose, algorithms)
@@ -131,78 +110,108 @@ fn secret(name: &str, id: String, purpose: &str, algorithms: Vec<&'static str>) 
 
 fn keys_in_use(cluster: &ClusterWideFacts, log: &str, vkey: &str) -> Vec<KeyUse> {
     let status = &cluster.status;
-    let settings = status.settings.clone().unwrap_or_default();
-    let is_hybrid = settings.pq() == PqMode::Hybrid;
-    let in_use = cluster.authorities.iter().filter_map(authority);
-    let mut keys: Vec<KeyUse> = in_use.collect();
-    let pin = hex::encode(&status.trust_domain_key_pin);
-    let data_key = format!("version {}", status.data_key_version);
+    let authorities = cluster.authorities.iter();
+    let authorities = authorities.chain(&cluster.imported_authorities);
+    let mut keys: Vec<KeyUse> = authorities.filter_map(authority).collect();
+    keys.extend(upstream_keys(&cluster.authorities));
     keys.extend([
         key(
             "trust-domain key",
-            pin,
+            hex::encode(&status.trust_domain_key_pin),
             "signs server certificates and statements to agents",
-            signing(true),
+            signing(ECDSA_P256, true),
         ),
         key(
             "log key",
             key_id(vkey),
             &format!("signs checkpoints of {log}"),
-            vec!["Ed25519", "SHA-256"],
+            vec![ED25519, SHA_256],
         ),
         secret(
             "data key",
-            data_key,
-            "encrypts the authorities' keys",
-            vec!["AES-256-GCM"],
+            format!("version {}", status.data_key_version),
+            "encrypts signing keys and secrets at rest",
+            vec![AES_256_GCM],
         ),
     ]);
-    for member in &status.members {
-        let id = format!("server/{}", member.node_id);
-        keys.extend([
-            key(
-                "peer key",
-                id.clone(),
-                &format!("authenticates {} to other servers", member.name),
-                signing(false),
-            ),
-            key(
-                "vault key",
-                id.clone(),
-                "unwraps the data key",
-                vec!["X25519", "ML-KEM-768", "HKDF-SHA256"],
-            ),
-            // Argon2id is used only for passphrase-derived keys, and only the server knows whether that applies.
-            secret(
-                "key-encryption key",
-                id,
-                "encrypts the server's own keys; derived with Argon2id if a passphrase is used",
-                vec!["AES-256-GCM", "HKDF-SHA256", "Argon2id"],
-            ),
-        ]);
+    keys.extend(status.members.iter().flat_map(server_keys));
+    keys.extend([
+        key(
+            "SVID keys",
+            "one for each SVID".to_owned(),
+            "authenticate workloads, agents and operators",
+            signing(ECDSA_P256, cluster.settings().pq() == PqMode::Hybrid),
+        ),
+        secret(
+            "cache keys",
+            "one for each agent".to_owned(),
+            "encrypt the agents' caches on disk",
+            vec![AES_256_GCM, HKDF_SHA256],
+        ),
+    ]);
+    if status.backed_up_at_ms != 0 {
+        keys.push(key(
+            "backup keys",
+            "one for each recipient".to_owned(),
+            "decrypt backups in the age format; protected with scrypt if a passphrase is used",
+            vec![X25519, CHACHA20_POLY1305, HKDF_SHA256, HMAC_SHA256, SCRYPT],
+        ));
     }
-    keys.push(key(
-        "SVID keys",
-        "one for each SVID".to_owned(),
-        "authenticate workloads, agents and operators",
-        signing(is_hybrid),
-    ));
-    let exchange = vec![
-        "X25519",
-        "ML-KEM-768",
-        "AES-256-GCM",
-        "SHA-256",
-        "ECDSA-P256-SHA256",
-    ];
     keys.push(KeyUse {
         kind: "protocol",
         ..key(
             "TLS",
             "1.3".to_owned(),
-            "protects all network connections",
-            exchange,
+            "protects network connections between Mintmark components",
+            vec![X25519, ML_KEM_768, AES_256_GCM, SHA_384, ECDSA_P256],
         )
     });
+    keys
+}
+
+fn server_keys(server: &Member) -> Vec<KeyUse> {
+    let id = format!("server/{}", server.node_id);
+    let kek = server
+        .health
+        .as_ref()
+        .and_then(|health| health.kek.as_ref());
+    let copies = kek.map_or(&[][..], |kek| kek.copies.as_slice());
+    // A server does not report whether its local key comes from a file or a passphrase.
+    let (purpose, algorithms) = match copies {
+        [] => (
+            "encrypts the server's own keys; derived with Argon2id if a passphrase is used",
+            vec![AES_256_GCM, HKDF_SHA256, ARGON2ID],
+        ),
+        _ => (
+            "encrypts the server's own keys; wrapped by key services",
+            vec![AES_256_GCM, HKDF_SHA256],
+        ),
+    };
+    let mut keys = vec![
+        key(
+            "peer key",
+            id.clone(),
+            &format!("authenticates {} to other servers", server.name),
+            vec![ECDSA_P256],
+        ),
+        key(
+            "vault key",
+            id.clone(),
+            "unwraps the data key",
+            vec![X25519, ML_KEM_768, HKDF_SHA256],
+        ),
+        secret("key-encryption key", id.clone(), purpose, algorithms),
+    ];
+    keys.extend(copies.iter().map(|copy| KeyUse {
+        kind: "key",
+        is_external: true,
+        ..key(
+            "key service",
+            format!("{id}/{}", copy.service),
+            "wraps the server's key-encryption key",
+            vec![UNKNOWN],
+        )
+    }));
     keys
 }
 
@@ -222,47 +231,91 @@ fn authority(authority: &Authority) -> Option<KeyUse> {
     let purpose = match authority.kind() {
         AuthorityKind::X509 => "signs X.509-SVIDs",
         AuthorityKind::Jwt => "signs JWT-SVIDs",
-        _ => "signs",
+        AuthorityKind::Wit | AuthorityKind::Unspecified => "signs tokens",
     };
+    let certificate = Certificate::parse(&authority.certificate).ok();
+    let spki = certificate.map_or(authority.public_key_spki.as_slice(), |one| {
+        one.parts.tbs.spki
+    });
+    let (name, kind, scheme) = match authority.foreign {
+        true => ("imported authority", "public-key", Scheme::Unknown),
+        false => ("authority", "private-key", Scheme::Default),
+    };
+    let algorithms = signing(Algorithm::of_key(spki, scheme), authority.hybrid);
     Some(KeyUse {
-        name: "authority".to_owned(),
-        id: authority.id.clone(),
-        purpose: purpose.to_owned(),
-        algorithms: signing(authority.hybrid),
-        kind: "private-key",
+        kind,
         state,
         until: Some(Timestamp::from_unix_millis(authority.not_after_ms).to_string()),
+        is_external: authority.foreign,
+        ..key(name, authority.id.clone(), purpose, algorithms)
     })
 }
 
-fn algorithm_ref(name: &str) -> String {
-    format!("algorithm/{name}")
+/// Lists each key in the upstream chains once, with the algorithms of the signatures that it made.
+fn upstream_keys(authorities: &[Authority]) -> Vec<KeyUse> {
+    let mut keys: Vec<KeyUse> = Vec::new();
+    for own in authorities {
+        let state = match own.state() {
+            AuthorityState::Prepared | AuthorityState::Published => "pre-activation",
+            AuthorityState::Active => "active",
+            AuthorityState::Old => "deactivated",
+            _ => continue,
+        };
+        let signed = [&own.certificate].into_iter().chain(&own.upstream_chain);
+        for (issuer, signed) in own.upstream_chain.iter().zip(signed) {
+            let found = upstream_key(issuer, signed, state);
+            let Some(known) = keys.iter_mut().find(|known| known.id == found.id) else {
+                keys.push(found);
+                continue;
+            };
+            if state == "active" {
+                (known.state, known.until) = (state, found.until);
+            }
+            let mut added = found.algorithms;
+            added.retain(|one| !known.algorithms.contains(one));
+            known.algorithms.extend(added);
+        }
+    }
+    keys
+}
+
+fn upstream_key(issuer_der: &[u8], signed_der: &[u8], state: &'static str) -> KeyUse {
+    let issuer = Certificate::parse(issuer_der).ok();
+    let signed = Certificate::parse(signed_der).ok();
+    let spki = issuer.as_ref().map_or(issuer_der, |one| one.parts.tbs.spki);
+    let scheme = signed.map_or(Scheme::Unknown, |one| {
+        Scheme::Identifier(one.parts.signature_algorithm)
+    });
+    let is_hybrid = CaCertificate::parse(issuer_der).is_ok_and(|one| one.is_hybrid());
+    let subject = issuer.as_ref().map(|one| one.parts.tbs.subject);
+    let subject = subject.map(format_distinguished_name).unwrap_or_default();
+    KeyUse {
+        kind: "public-key",
+        state,
+        until: issuer.map(|one| one.content.validity.not_after.to_string()),
+        is_external: true,
+        ..key(
+            "upstream CA",
+            hex::encode(Sha256::digest(spki)),
+            &format!("signs CA certificates as {subject}"),
+            signing(Algorithm::of_key(spki, scheme), is_hybrid),
+        )
+    }
 }
 
 /// Renders the inventory as CycloneDX 1.6.
-fn to_cyclonedx(keys: &[KeyUse], trust_domain: &str, now: Timestamp) -> Value {
-    let used: BTreeSet<&str> = keys
-        .iter()
-        .flat_map(|key| key.algorithms.iter().copied())
-        .collect();
-    let algorithms = ALGORITHMS.iter().filter(|one| used.contains(one.name));
-    let algorithms = algorithms.map(|one| {
-        json!({
-            "type": "cryptographic-asset",
-            "bom-ref": algorithm_ref(one.name),
-            "name": one.name,
-            "cryptoProperties": {
-                "assetType": "algorithm",
-                "algorithmProperties": {
-                    "primitive": one.primitive,
-                    "executionEnvironment": "software-plain-ram",
-                    "cryptoFunctions": one.functions,
-                    "classicalSecurityLevel": one.classical,
-                    "nistQuantumSecurityLevel": one.quantum,
-                },
-            },
-        })
-    });
+fn to_cyclonedx(keys: &[KeyUse], notes: &[&str], trust_domain: &str, now: Timestamp) -> Value {
+    let mut used: BTreeMap<&str, (&Algorithm, bool)> = BTreeMap::new();
+    for key in keys {
+        for algorithm in &key.algorithms {
+            let (_, is_external) = used.entry(&algorithm.name).or_insert((algorithm, false));
+            *is_external |= key.is_external;
+        }
+    }
+    let algorithms = used.values();
+    let algorithms = algorithms.map(|(one, is_external)| one.to_component(*is_external));
+    let notes = notes.iter();
+    let notes = notes.map(|note| json!({"name": "mintmark:note", "value": note}));
     let assets = keys.iter().map(|key| {
         json!({
             "type": "cryptographic-asset",
@@ -272,14 +325,9 @@ fn to_cyclonedx(keys: &[KeyUse], trust_domain: &str, now: Timestamp) -> Value {
             "cryptoProperties": key.properties(),
         })
     });
-    let dependencies = keys.iter().map(|key| {
-        let used: Vec<String> = key
-            .algorithms
-            .iter()
-            .map(|one| algorithm_ref(one))
-            .collect();
-        json!({"ref": key.reference(), "dependsOn": used})
-    });
+    let dependencies = keys
+        .iter()
+        .map(|key| json!({"ref": key.reference(), "dependsOn": key.algorithm_references()}));
     json!({
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
@@ -287,6 +335,7 @@ fn to_cyclonedx(keys: &[KeyUse], trust_domain: &str, now: Timestamp) -> Value {
         "version": 1,
         "metadata": {
             "timestamp": now.to_string(),
+            "properties": notes.collect::<Vec<_>>(),
             "component": {
                 "type": "application",
                 "bom-ref": "cluster",
@@ -300,21 +349,34 @@ fn to_cyclonedx(keys: &[KeyUse], trust_domain: &str, now: Timestamp) -> Value {
 }
 
 impl KeyUse {
+    pub fn algorithm_names(&self) -> String {
+        let names: Vec<&str> = self.algorithms.iter().map(|one| &*one.name).collect();
+        names.join(", ")
+    }
+
     fn reference(&self) -> String {
         format!("{}/{}", self.name, self.id)
+    }
+
+    fn algorithm_references(&self) -> Vec<String> {
+        self.algorithms.iter().map(Algorithm::reference).collect()
     }
 
     fn properties(&self) -> Value {
         if self.kind == "protocol" {
             return json!({
                 "assetType": "protocol",
-                "protocolProperties": {"type": "tls", "version": self.id},
+                "protocolProperties": {
+                    "type": "tls",
+                    "version": self.id,
+                    "cryptoRefArray": self.algorithm_references(),
+                },
             });
         }
         let mut material = json!({"type": self.kind, "id": self.id, "state": self.state});
         if let (Some(fields), [first, ..]) = (material.as_object_mut(), self.algorithms.as_slice())
         {
-            fields.insert("algorithmRef".to_owned(), algorithm_ref(first).into());
+            fields.insert("algorithmRef".to_owned(), first.reference().into());
             if let Some(until) = &self.until {
                 fields.insert("expirationDate".to_owned(), until.clone().into());
             }
@@ -330,9 +392,95 @@ impl KeyUse {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-    use mintmark_proto::mintmark::cluster::v1::Member;
+    use std::collections::BTreeSet;
+
+    use base64::Engine as _;
+    use mintmark_proto::mintmark::cluster::v1::{Health, KekCopy, KekHealth};
 
     use super::*;
+
+    /// A P-256 CA, signed with SHA-512 by a P-384 intermediate, signed with SHA-384 by an RSA-3072 root.
+    fn chain() -> Vec<Vec<u8>> {
+        let lines = include_str!("crypto/test_chain.txt").lines();
+        let decode = |line| base64::engine::general_purpose::STANDARD.decode(line);
+        lines.map(|line| decode(line).unwrap()).collect()
+    }
+
+    /// Returns the algorithms of each key with this name.
+    fn algorithms(cluster: &ClusterWideFacts, name: &str) -> Vec<String> {
+        let keys = keys_in_use(cluster, "log", "log+1+A");
+        let named = keys.iter().filter(|key| key.name == name);
+        named.map(KeyUse::algorithm_names).collect()
+    }
+
+    #[test]
+    fn algorithms_come_from_the_keys_and_a_shared_upstream_is_listed_once() {
+        let chain = chain();
+        let x509 = |state: AuthorityState| Authority {
+            state: state.into(),
+            certificate: chain[0].clone(),
+            upstream_chain: chain[1..].to_vec(),
+            ..Authority::default()
+        };
+        let rsa = Authority {
+            state: AuthorityState::Active.into(),
+            public_key_spki: Certificate::parse(&chain[2])
+                .unwrap()
+                .parts
+                .tbs
+                .spki
+                .to_vec(),
+            ..Authority::default()
+        };
+        let cluster = ClusterWideFacts {
+            imported_authorities: vec![Authority {
+                foreign: true,
+                ..rsa.clone()
+            }],
+            authorities: vec![x509(AuthorityState::Old), x509(AuthorityState::Active), rsa],
+            ..ClusterWideFacts::default()
+        };
+        assert_eq!(
+            algorithms(&cluster, "authority"),
+            [
+                "ECDSA-P256-SHA256",
+                "ECDSA-P256-SHA256",
+                "RSA-3072-PKCS1-SHA256"
+            ]
+        );
+        assert_eq!(algorithms(&cluster, "imported authority"), ["RSA-3072"]);
+        assert_eq!(
+            algorithms(&cluster, "upstream CA"),
+            ["ECDSA-P384-SHA512", "RSA-3072-PKCS1-SHA384"]
+        );
+        let upstreams = upstream_keys(&cluster.authorities);
+        assert!(upstreams.iter().all(|key| key.state == "active"));
+    }
+
+    #[test]
+    fn backups_and_key_services_are_listed_only_if_they_are_used() {
+        let mut cluster = ClusterWideFacts::default();
+        cluster.status.members = vec![Member::default()];
+        assert!(algorithms(&cluster, "backup keys").is_empty());
+        assert!(algorithms(&cluster, "key service").is_empty());
+        cluster.status.backed_up_at_ms = 1;
+        cluster.status.members[0].health = Some(Health {
+            kek: Some(KekHealth {
+                copies: vec![KekCopy::default()],
+                ..KekHealth::default()
+            }),
+            ..Health::default()
+        });
+        assert_eq!(
+            algorithms(&cluster, "backup keys"),
+            ["X25519, ChaCha20-Poly1305, HKDF-SHA256, HMAC-SHA256, scrypt"]
+        );
+        assert_eq!(algorithms(&cluster, "key service"), ["unknown"]);
+        assert_eq!(
+            algorithms(&cluster, "key-encryption key"),
+            ["AES-256-GCM, HKDF-SHA256"]
+        );
+    }
 
     #[test]
     fn every_reference_leads_to_a_component_and_names_are_unique() {
@@ -363,7 +511,7 @@ mod tests {
         let log = keys.iter().find(|key| key.name == "log key").unwrap();
         assert_eq!(log.id, "1234abcd");
         assert_eq!(keys.iter().filter(|key| key.name == "authority").count(), 1);
-        let bom = to_cyclonedx(&keys, "example.org", Timestamp::from_unix_secs(0));
+        let bom = to_cyclonedx(&keys, &LIMITS, "example.org", Timestamp::from_unix_secs(0));
         let components = bom["components"].as_array().unwrap();
         let names: BTreeSet<&str> = components
             .iter()

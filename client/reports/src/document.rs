@@ -1,6 +1,9 @@
 //! The file format of a report.
 //!
-//! Field names are stable, and each sample leaf can be verified individually from the file.
+//! Field names are stable, and fields added since 0.3 have defaults so that older reports still verify.
+//! Each sample leaf can be verified individually from the file.
+
+use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -14,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The format that this build writes and reads.
 pub const FORMAT: &str = "mintmark-report/1";
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub format: String,
     /// The framework's command name, such as soc2.
@@ -22,8 +25,18 @@ pub struct Report {
     pub framework: String,
     pub title: String,
     pub trust_domain: String,
+    /// `None` if the author's role does not reveal it.
+    #[serde(default)]
+    pub development: Option<bool>,
+    /// The requested period.
     pub since: String,
     pub until: String,
+    /// The part of the requested period for which there is an audit log, if any.
+    #[serde(default)]
+    pub covered: Option<CoveredPeriod>,
+    /// Limits of the evidence that a reader must know.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     pub made_at: String,
     /// A SPIFFE ID, or `local`.
     pub made_by: String,
@@ -31,6 +44,11 @@ pub struct Report {
     pub scope: String,
     /// Number of events in the period that are visible to the author.
     pub leaves: u64,
+    #[serde(default)]
+    pub access: Vec<Access>,
+    /// The names of the author and of the operators in `samples`, by the ID that the audit log uses.
+    #[serde(default)]
+    pub names: BTreeMap<String, String>,
     pub controls: Vec<ControlAssessment>,
     /// Sample events that serve as evidence, each with its proof.
     pub samples: Vec<SampleLeaf>,
@@ -42,7 +60,30 @@ pub struct Report {
     pub checkpoint: String,
 }
 
-/// The assessment of one control.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CoveredPeriod {
+    pub since: String,
+    pub until: String,
+}
+
+/// One role of one holder.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Access {
+    pub name: String,
+    /// `user`, `API key`, `workload` or `local account`. Empty if the grant has no known holder.
+    pub kind: String,
+    pub role: String,
+    pub scope: String,
+    /// The grant's selectors, or the reason why no grant is needed.
+    pub source: String,
+    pub grant: Option<String>,
+    pub until: Option<String>,
+    pub review_by: Option<String>,
+    pub last_sign_in: Option<String>,
+    pub suspended: bool,
+}
+
+/// The evidence for one control.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ControlAssessment {
     pub control: String,
@@ -59,13 +100,13 @@ pub struct ControlAssessment {
     pub out_of_scope: Vec<String>,
 }
 
-/// The outcome for a control.
+/// Which kind of content a control has. This is not an opinion on whether the control is effective.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlStatus {
     /// The product provides evidence.
     #[serde(rename = "shown")]
     Evidenced,
-    /// Evidence or configuration is missing.
+    /// There are observations, or there is no evidence for the period.
     #[serde(rename = "gap")]
     Gap,
     /// The control is outside the product's scope.
@@ -74,11 +115,11 @@ pub enum ControlStatus {
 }
 
 impl ControlStatus {
-    pub const fn name(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
-            Self::Evidenced => "shown",
-            Self::Gap => "gap",
-            Self::OutOfScope => "not this product's",
+            Self::Evidenced => "see figures",
+            Self::Gap => "see gaps",
+            Self::OutOfScope => "outside Mintmark",
         }
     }
 }
@@ -88,6 +129,10 @@ pub struct QueryResult {
     pub query: String,
     #[serde(rename = "says")]
     pub summary: String,
+    /// What the figure measures.
+    #[serde(default)]
+    pub definition: String,
+    /// The number of matching events. `None` for a figure about the current state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// Indexes of leaves among `samples`.

@@ -2,11 +2,14 @@
 //!
 //! A caller with a scoped role receives no facts from outside that scope, and the report states this.
 
+use std::collections::BTreeMap;
+
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::grants::list_grants;
 use mintmark_governance::grant::Grant;
+use mintmark_governance::operator::Operator;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, GetRuleRequest};
 use mintmark_proto::mintmark::cluster::v1 as cluster;
@@ -21,11 +24,16 @@ use mintmark_proto::mintmark::state::v1 as state;
 use tonic::Code;
 use tonic::transport::Channel;
 
+/// Maximum number of pages of operators to fetch.
+const PAGES_MAX: usize = 100_000;
+
 /// The caller and the facts visible to them.
 #[derive(Debug)]
 pub struct ClusterFacts {
     /// A SPIFFE ID, or `local`.
     pub caller: String,
+    /// The caller's name at the identity provider, or empty.
+    pub caller_name: String,
     pub roles: Vec<String>,
     /// `None` if the caller has only scoped access.
     pub cluster_wide: Option<ClusterWideFacts>,
@@ -40,6 +48,11 @@ pub struct ClusterWideFacts {
     /// The approval rule for critical actions, or `None` if there is none.
     pub approval_rule: Option<ApprovalRule>,
     pub authorities: Vec<state::Authority>,
+    /// Authorities that workloads trust, but whose keys belong to another CA.
+    pub imported_authorities: Vec<state::Authority>,
+    pub operators: Vec<Operator>,
+    /// Users' names by operator ID.
+    pub names: BTreeMap<String, String>,
     pub api_keys: Vec<signin::Key>,
     pub incidents: Vec<state::Incident>,
 }
@@ -57,6 +70,7 @@ impl ClusterFacts {
         };
         Ok(Self {
             caller: me.caller,
+            caller_name: me.name,
             roles: me.roles,
             cluster_wide,
         })
@@ -76,22 +90,29 @@ impl ClusterFacts {
 }
 
 impl ClusterWideFacts {
+    pub fn settings(&self) -> state::Settings {
+        self.status.settings.clone().unwrap_or_default()
+    }
+
     async fn read(channel: &Channel, status: cluster::Status) -> Result<Self, Failure> {
         let mut clusters = ClusterClient::new(channel.clone());
         let response = clusters.list_authorities(cluster::ListAuthoritiesRequest {});
         let listed = send_request("list the authorities", response).await?;
-        let mut authorities = listed.authorities;
-        // Foreign authorities are the responsibility of their own operators.
-        authorities.retain(|one| !one.foreign);
+        let (imported_authorities, authorities) =
+            listed.authorities.into_iter().partition(|one| one.foreign);
         let mut roles =
             GovernanceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let response = roles.get_status(governance::GetStatusRequest {});
         let governance = send_request("read the status", response).await?;
         let grants = list_grants(&mut roles, Consistency::default()).await?;
+        let operators = list_operators(&mut roles).await?;
         let mut approvals = ApprovalsClient::new(channel.clone());
         let response = approvals.get_rule(GetRuleRequest {});
         let approval_rule = send_request("read the approval rule", response).await?.rule;
-        let mut sign_in = SignInClient::new(channel.clone());
+        let mut sign_in =
+            SignInClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let response = sign_in.list_names(signin::ListNamesRequest {});
+        let names = send_request("list the names of operators", response).await?;
         let response = sign_in.list_keys(signin::ListKeysRequest {});
         let api_keys = send_request("list the keys", response).await?.keys;
         let mut incidents =
@@ -104,8 +125,32 @@ impl ClusterWideFacts {
             grants,
             approval_rule,
             authorities,
+            imported_authorities,
+            operators,
+            names: names.names.into_iter().collect(),
             api_keys,
             incidents,
         })
     }
+}
+
+async fn list_operators(client: &mut GovernanceClient<Channel>) -> Result<Vec<Operator>, Failure> {
+    let mut operators = Vec::new();
+    let mut page_token = String::new();
+    for _ in 0..PAGES_MAX {
+        let request = governance::ListOperatorsRequest {
+            page_size: 0,
+            page_token,
+        };
+        let page = send_request("list operators", client.list_operators(request)).await?;
+        for wire in &page.operators {
+            let invalid = |_| invalid_response_error("the server returned an invalid operator");
+            operators.push(Operator::try_from(wire).map_err(invalid)?);
+        }
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            break;
+        }
+    }
+    Ok(operators)
 }

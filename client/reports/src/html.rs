@@ -5,9 +5,10 @@
 use maud::{Markup, PreEscaped, html};
 use mintmark_client::failure::Failure;
 use mintmark_html::Document;
-use mintmark_html::text::LengthLimit::Name;
+use mintmark_html::text::LengthLimit::{Name, Sentence};
+use mintmark_html::text::count;
 
-use super::document::{ControlAssessment, ControlStatus, FORMAT, Report, SampleLeaf};
+use super::document::{Access, ControlAssessment, FORMAT, QueryResult, Report, SampleLeaf};
 
 /// The delimiters of the embedded data. They are part of the file format, so they must not change.
 const DATA_START: &str = "<script type=\"application/json\" id=\"report\">";
@@ -19,31 +20,26 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
         meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
         style { (PreEscaped(include_str!("style.css"))) }
     };
+    let title = format!("Evidence for {}", report.title);
     let body = html! {
-        header {
-            h1 { (report.title) }
-            p {
-                "Trust domain " b { (report.trust_domain) } ", from " (report.since) " to " (report.until)
-                ". Generated at " (report.made_at) " by " (Name.truncate(&report.made_by)) ", covering " (report.scope) "."
-            }
-            p {
-                "To verify this file, run " code { "mintmark report verify FILE --vkey KEY" }
-                ". Obtain the key from the cluster's operator, not from this page."
-            }
-        }
+        h1 { (title) }
+        (render_summary(report))
+        @if !report.access.is_empty() { (render_access(&report.access)) }
+        h2 { "Evidence by control" }
         @for control in &report.controls { (render_control(control)) }
-        h2 id="records" { "Sample audit events" }
-        table {
-            tr { @for column in ["Leaf", "Time", "What", "Whom", "By"] { th { (column) } } }
-            @for sample in &report.samples { (render_sample(sample)) }
+        @if !report.samples.is_empty() { (render_samples(report)) }
+        h2 { "Verifying this report" }
+        p {
+            "Run " code { "mintmark report verify FILE --vkey KEY" } " on the original HTML file. Obtain the key of the audit log "
+            code { (report.log_origin) } " from the cluster's operator, not from this file. Verification proves who recorded the "
+            "report and when, that it is unmodified, and that the sample events are in the log. It does not recompute the figures."
         }
     };
     // Prevent the data from closing the element.
     let data = report.to_json()?.replace('<', "\\u003c");
     let scripts = PreEscaped([DATA_START, &data, DATA_END].concat());
-    let title = "Mintmark report";
     Ok(Document {
-        title,
+        title: &title,
         head,
         body,
         scripts,
@@ -51,42 +47,180 @@ pub fn to_html(report: &Report) -> Result<String, Failure> {
     .render())
 }
 
-fn render_control(control: &ControlAssessment) -> Markup {
-    let class = match control.answer {
-        ControlStatus::Evidenced => "shown",
-        ControlStatus::Gap => "gap",
-        ControlStatus::OutOfScope => "others",
-    };
+fn render_summary(report: &Report) -> Markup {
+    let mut observations: Vec<(&String, Vec<&str>)> = Vec::new();
+    for control in &report.controls {
+        for gap in &control.gaps {
+            match observations.iter_mut().find(|(known, _)| *known == gap) {
+                Some((_, controls)) => controls.push(&control.control),
+                None => observations.push((gap, vec![control.control.as_str()])),
+            }
+        }
+    }
     html! {
-        section class=(class) {
-            h2 {
-                (control.control) " " (control.title)
-                @if !control.previous_edition_id.is_empty() { " " small { "2013: " (control.previous_edition_id) } }
-            }
-            p.answer { (control.answer.name()) }
-            @for text in &control.product_behavior { p { (text) } }
-            @if !control.gaps.is_empty() { ul.gaps { @for gap in &control.gaps { li { (gap) } } } }
-            ul {
-                @for result in &control.query_results {
-                    li { (result.summary) @for leaf in &result.leaves { " " a href={ "#leaf-" (leaf) } { (leaf) } } }
+        p {
+            "This report presents the audit log and configuration of one Mintmark cluster, a certificate authority for workload "
+            "identities. It is evidence for an auditor, and does not state whether a control is effective. All times are in UTC."
+        }
+        h2 { "Summary" }
+        dl {
+            dt { "Trust domain" }
+            dd { (report.trust_domain) @if report.development == Some(true) { " " b { "(development cluster)" } } }
+            dt { "Period covered" }
+            dd { b {
+                @match &report.covered {
+                    Some(period) => { (readable(&period.since)) " to " (readable(&period.until)) },
+                    None => { "None" },
                 }
+            } }
+            dt { "Period requested" } dd { (readable(&report.since)) " to " (readable(&report.until)) }
+            dt { "Examined" } dd { (count(report.leaves, "audit event")) ", from " (report.scope) }
+            dt { "Generated" } dd { (readable(&report.made_at)) " by " (party(report, &report.made_by)) }
+        }
+        @if !report.warnings.is_empty() {
+            div.warnings {
+                h3 { "Warnings" }
+                ul { @for warning in &report.warnings { li { (warning) } } }
             }
-            @if !control.out_of_scope.is_empty() {
-                p { "Outside the scope of Mintmark:" }
-                ul { @for text in &control.out_of_scope { li { (text) } } }
+        }
+        @if !observations.is_empty() {
+            table {
+                thead { tr { th.wide { "Observation" } th { "Related controls" } } }
+                @for (text, controls) in &observations { tr { td { (prose(text)) } td { (controls.join(", ")) } } }
             }
         }
     }
 }
 
-fn render_sample(sample: &SampleLeaf) -> Markup {
-    let event = format!("{} {}", sample.action, sample.decision);
+fn render_access(access: &[Access]) -> Markup {
     html! {
-        tr id={ "leaf-" (sample.index) } {
-            td { (sample.index) }
-            @for cell in [&sample.time, &event, &sample.subject, &sample.actor] { td { (Name.truncate(cell)) } }
+        h2 { "Who has access" }
+        p {
+            "This is the administrative access to the cluster when the report was generated. Users are matched by the groups "
+            "of their last sign-in. A group can have members who have not signed in recently: the identity provider has the full list."
+        }
+        table {
+            thead { tr { @for column in ["Name", "Role and scope", "Granted through", "Ends", "Last sign-in"] { th { (column) } } } }
+            @for row in access {
+                tr {
+                    td {
+                        bdi { (Name.truncate(&row.name)) }
+                        small { (row.kind) @if row.suspended { ", " b { "suspended" } } }
+                    }
+                    td { (row.role) small { @if row.scope == "/" { "whole trust domain" } @else { (row.scope) } } }
+                    td { (Sentence.truncate(&row.source)) }
+                    td {
+                        @if let Some(until) = &row.until { div { "Expires " (day(until)) } }
+                        @if let Some(review) = &row.review_by { div { "Review by " (day(review)) } }
+                        @if row.grant.is_none() { "–" } @else if row.until.is_none() && row.review_by.is_none() { "Never" }
+                    }
+                    td { (row.last_sign_in.as_deref().map_or("–", day)) }
+                }
+            }
         }
     }
+}
+
+fn render_control(control: &ControlAssessment) -> Markup {
+    let (events, state): (Vec<_>, Vec<_>) = control
+        .query_results
+        .iter()
+        .partition(|result| result.count.is_some());
+    html! {
+        section class="control" {
+            h3 {
+                (control.control) " " (control.title)
+                @if control.previous_edition_id.starts_with('A') { small { "2013 edition: " (control.previous_edition_id) } }
+            }
+            @if !control.product_behavior.is_empty() { p { (prose(&control.product_behavior.join(" "))) } }
+            @for gap in &control.gaps { p { b { "Observation: " } (prose(gap)) } }
+            (render_figures("In the period covered", &events))
+            (render_figures("When this report was generated", &state))
+            @if !control.out_of_scope.is_empty() {
+                p.outside { b { "Outside Mintmark: " } (prose(&control.out_of_scope.join(" "))) }
+            }
+        }
+    }
+}
+
+fn render_figures(heading: &str, figures: &[&QueryResult]) -> Markup {
+    html! {
+        @if !figures.is_empty() {
+            table {
+                thead { tr { th { (heading) } th { "Definition" } } }
+                @for figure in figures {
+                    tr {
+                        td {
+                            (figure.summary)
+                            @if !figure.leaves.is_empty() {
+                                small {
+                                    "Samples: "
+                                    @for (position, leaf) in figure.leaves.iter().enumerate() {
+                                        @if position > 0 { ", " }
+                                        a href={ "#leaf-" (leaf) } { "event " (leaf) }
+                                    }
+                                }
+                            }
+                        }
+                        td.definition { (prose(&figure.definition)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn render_samples(report: &Report) -> Markup {
+    let row = |sample: &SampleLeaf| {
+        html! {
+            tr id={ "leaf-" (sample.index) } {
+                td { (sample.index) }
+                td { (readable(&sample.time)) }
+                td { (sample.action) small { (sample.decision) } }
+                td { (party(report, &sample.subject)) }
+                td { (party(report, &sample.actor)) }
+            }
+        }
+    };
+    html! {
+        h2 id="records" { "Sample audit events" }
+        p {
+            "These are the most recent events behind each figure, numbered by their position in the audit log. "
+            "The file contains an inclusion proof for each."
+        }
+        table {
+            thead { tr { th.narrow { "Event" } @for column in ["Time", "Action", "Subject", "Actor"] { th { (column) } } } }
+            @for sample in &report.samples { (row(sample)) }
+        }
+    }
+}
+
+/// Returns the name of an actor or subject.
+fn party(report: &Report, id: &str) -> Markup {
+    let name = match id {
+        "local" => "a local user (admin socket)",
+        "nobody" => "an unauthenticated caller",
+        id => report.names.get(id).map_or(id, String::as_str),
+    };
+    html! { bdi { (Name.truncate(name)) } }
+}
+
+/// Renders text in which backticks enclose commands.
+fn prose(text: &str) -> Markup {
+    html! {
+        @for (position, part) in text.split('`').enumerate() {
+            @if position.is_multiple_of(2) { (part) } @else { code { (part) } }
+        }
+    }
+}
+
+/// Shortens an RFC 3339 time in UTC to `2027-01-31 09:40:00`.
+fn readable(time: &str) -> String {
+    time.get(..19).unwrap_or(time).replace('T', " ")
+}
+
+fn day(time: &str) -> &str {
+    time.split_once('T').map_or(time, |(day, _)| day)
 }
 
 /// Extracts the embedded data from an HTML report.

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use mintmark_html::text::count;
 use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_state::erased::LOST_LEAF_ACTION;
 
 /// Number of most recent matches shown per query.
 const SAMPLES: usize = 3;
@@ -16,6 +17,7 @@ pub struct LeafQuery {
     /// The counted noun in the singular, and the words that follow it.
     noun: &'static str,
     qualifier: &'static str,
+    pub definition: &'static str,
     matches: fn(&Leaf) -> bool,
 }
 
@@ -27,78 +29,130 @@ impl LeafQuery {
 }
 
 macro_rules! leaf_queries {
-    ($($name:literal, $noun:literal, $qualifier:literal, |$leaf:ident| $matches:expr;)*) => {
+    ($($name:literal, $noun:literal, $qualifier:literal, $definition:literal, |$leaf:ident| $matches:expr;)*) => {
         pub const LEAF_QUERIES: &[LeafQuery] = &[$(LeafQuery {
             name: $name,
             noun: $noun,
             qualifier: $qualifier,
+            definition: $definition,
             matches: |$leaf| $matches,
         }),*];
     };
 }
 
 leaf_queries! {
-    "sign-ins", "operator sign-in", "", |leaf| is_done(leaf, &["operator.sign-in"]);
-    "refused-sign-ins", "audit event", "for denied sign-ins", |leaf| {
+    "sign-ins", "operator sign-in", "",
+    "Successful sign-ins of users and API keys.",
+    |leaf| is_done(leaf, &["operator.sign-in"]);
+    "refused-sign-ins", "denied sign-in", "",
+    "Failed sign-ins that were logged. Repeated failures are rate-limited, so there may have been more.",
+    |leaf| {
         leaf.action == "operator.sign-in" && is_denied(leaf)
     };
-    "refusals", "audit event", "for denied requests", |leaf| is_denied(leaf);
-    "private-socket", "operation", "through a server's admin socket", |leaf| {
+    "refusals", "denied request", "",
+    "Denials of any kind that were logged. Repeated denials are rate-limited, so there may have been more.",
+    |leaf| is_denied(leaf);
+    "private-socket", "operation", "through a server's admin socket",
+    "Changes and logged reads by a local user of a server. The log does not identify that user.",
+    |leaf| {
         leaf.actor == "local" || leaf.action == "private-socket.read"
     };
-    "grants-changed", "grant", "created or changed", |leaf| {
+    "grants-changed", "grant change", "",
+    "Grants that were created or updated. A grant assigns a role.",
+    |leaf| {
         is_done(leaf, &["governance.enable", "grant.create", "grant.update"])
     };
-    "grants-confirmed", "grant", "confirmed in a review", |leaf| is_done(leaf, &["grant.confirm"]);
-    "access-withdrawn", "access revocation", "", |leaf| {
+    "grants-confirmed", "grant confirmation", "",
+    "Access reviews that extended the review date of a grant.",
+    |leaf| is_done(leaf, &["grant.confirm"]);
+    "access-withdrawn", "access revocation", "",
+    "Ended grants, revoked API keys, suspended or locked-out operators, and banned or evicted agents.",
+    |leaf| {
         let actions = [
             "agent.ban", "agent.evict", "grant.end", "key.revoke", "operator.suspend", "operator.withhold",
         ];
         is_done(leaf, &actions)
     };
-    "approvals-given", "approval", "of critical actions", |leaf| {
+    "approvals-given", "approval", "of critical actions",
+    "One for each approver of each request.",
+    |leaf| {
         is_done(leaf, &["request.approve"])
     };
-    "emergencies", "emergency action", "performed without approval", |leaf| {
+    "emergencies", "emergency action", "",
+    "Critical actions performed without prior approval.",
+    |leaf| {
         is_done(leaf, &["request.emergency"])
     };
-    "svids-issued", "SVID", "issued", |leaf| {
-        leaf.issuance.is_some() && !is_denied(leaf)
+    "svids-issued", "SVID", "issued",
+    "Certificates and tokens for workloads, agents, servers and operators, including renewals.",
+    |leaf| {
+        // An erased event keeps its action, but not its issuance.
+        (leaf.issuance.is_some() || leaf.action.ends_with(".issue")) && !is_denied(leaf)
     };
-    "svids-minted", "SVID", "minted by an administrator without an entry", |leaf| {
+    "svids-minted", "SVID", "minted by an administrator",
+    "Certificates and tokens issued on request, without attestation or a registration entry.",
+    |leaf| {
         let issuance = leaf.issuance.as_ref();
         issuance.is_some_and(|one| one.basis == "admin-mint") && !is_denied(leaf)
     };
-    "entries-changed", "registration entry", "created, changed or deleted", |leaf| {
+    "entries-changed", "registration entry change", "",
+    "Entries that were created, updated or deleted. An entry defines which workload receives an identity.",
+    |leaf| {
         is_done(leaf, &["entry.create", "entry.update", "entry.delete"])
     };
-    "nodes-attested", "node", "attested", |leaf| is_done(leaf, &["agent.attest"]);
-    "authorities-rotated", "authority", "activated", |leaf| {
+    "nodes-attested", "node attestation", "",
+    "Successful authentications of a joining node. A node that attests again is counted again.",
+    |leaf| is_done(leaf, &["agent.attest"]);
+    "authorities-rotated", "signing key activation", "",
+    "CA and JWT keys that began to sign, including the first ones of a new cluster.",
+    |leaf| {
         is_done(leaf, &["authority.activate"])
     };
-    "authorities-withdrawn", "authority", "tainted or revoked", |leaf| {
+    "authorities-withdrawn", "signing key withdrawal", "",
+    "Steps that marked a signing key as compromised, or revoked it.",
+    |leaf| {
         is_done(leaf, &["authority.taint", "authority.revoke"])
     };
-    "api-keys-changed", "API key", "created, rotated or revoked", |leaf| {
+    "api-keys-changed", "API key change", "",
+    "API keys that were created, rotated or revoked.",
+    |leaf| {
         is_done(leaf, &["key.create", "key.rotate", "key.revoke"])
     };
-    "settings-changed", "change", "to cluster settings or witnesses", |leaf| {
+    "settings-changed", "settings change", "",
+    "Changes to the cluster's settings or to the witnesses of its audit log.",
+    |leaf| {
         is_done(leaf, &["settings.change", "witnesses.change"])
     };
-    "servers-changed", "server", "admitted or removed", |leaf| {
+    "servers-changed", "membership change", "",
+    "Servers that were admitted, removed or marked as compromised.",
+    |leaf| {
         is_done(leaf, &["server.admit", "server.remove", "server.compromise"])
     };
-    "backups", "backup", "created", |leaf| is_done(leaf, &["backup.create"]);
-    "findings", "finding", "from detection rules", |leaf| is_done(leaf, &["detection.find"]);
-    "incidents-opened", "incident", "opened", |leaf| is_done(leaf, &["incident.open"]);
-    "incidents-handled", "incident update", "(notes, notifications and closures)", |leaf| {
+    "backups", "backup", "created",
+    "Manual and scheduled backups. The log does not show whether the files still exist.",
+    |leaf| is_done(leaf, &["backup.create"]);
+    "findings", "detection finding", "",
+    "Matches of built-in and custom detection rules, of any severity.",
+    |leaf| is_done(leaf, &["detection.find"]);
+    "incidents-opened", "incident", "opened",
+    "Incidents that operators recorded in Mintmark.",
+    |leaf| is_done(leaf, &["incident.open"]);
+    "incidents-handled", "incident update", "",
+    "Notes, completed notifications and closures.",
+    |leaf| {
         is_done(leaf, &["incident.note", "incident.notify", "incident.close"])
     };
-    "names-erased", "operator name", "erased", |leaf| is_done(leaf, &["operator.erase-name"]);
-    "leaves-erased", "audit event", "erased after the retention period", |leaf| {
-        !leaf.erased_sha256.is_empty()
+    "names-erased", "operator name", "erased",
+    "Names that were permanently separated from their operator ID.",
+    |leaf| is_done(leaf, &["operator.erase-name"]);
+    "leaves-erased", "audit event", "erased",
+    "Events of this period whose details were erased after their retention period.",
+    |leaf| {
+        !leaf.erased_sha256.is_empty() && leaf.action != LOST_LEAF_ACTION
     };
-    "reports", "report", "recorded, including incident evidence", |leaf| is_done(leaf, &["report.create"]);
+    "reports", "report", "recorded",
+    "Earlier reports and incident exports whose hashes are in the log.",
+    |leaf| is_done(leaf, &["report.create"]);
 }
 
 fn is_denied(leaf: &Leaf) -> bool {
@@ -216,6 +270,16 @@ mod tests {
             other => unreachable!("{other} has no example"),
         };
         leaf("server/1", action, "accepted")
+    }
+
+    #[test]
+    fn an_erased_issuance_is_still_counted() {
+        let stored = prost::Message::encode_to_vec(&example("svids-issued"));
+        let erased = mintmark_state::erased::erase_leaf_content(&stored).unwrap();
+        let mut counts = LeafCounts::new();
+        counts.observe(prost::Message::decode(erased.as_slice()).unwrap());
+        let (_, found) = counts.get("svids-issued").unwrap();
+        assert_eq!((found.count, found.samples.len()), (1, 0));
     }
 
     #[test]

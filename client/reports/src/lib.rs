@@ -1,16 +1,18 @@
 //! Reports the cluster's evidence for the controls that auditors examine, and verifies such reports offline.
 //!
 //! A report file is sealed: its hash is recorded in the audit log, and the file carries the inclusion proof. Reports
-//! contain no scores, because software cannot assess an organization. The controls are in `controls.toml`, and the
-//! queries in `leaf_queries` and `state_queries`.
+//! contain no scores or verdicts, because software cannot assess an organization. The controls are in
+//! `controls.toml`, and the queries in `leaf_queries` and `state_queries`.
 
 #![allow(
     missing_docs,
     reason = "only this repository uses the crate: comments say what a name cannot"
 )]
 
+mod access;
 mod assessment;
 mod controls;
+mod coverage;
 mod crypto;
 mod document;
 mod facts;

@@ -2,10 +2,11 @@
 
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::remote_user::RemoteUser;
+use chaos_tests::real_processes::wait::wait_until;
 use mintmark_identity::clock::Timestamp;
 use serde_json::{Value, json};
 
-use super::{code, complaint, refused};
+use super::{PATIENCE, code, complaint, refused};
 
 /// Each framework, a part of its title, one of its incident controls, and one control that is out
 /// of scope.
@@ -59,6 +60,64 @@ fn reviews_and_incidents_are_counted_in_reports_that_verify_elsewhere() {
             verify_elsewhere(content, kind, report["vkey"].as_str().unwrap());
         }
     }
+    reports_claim_only_what_exists(&dev);
+    deadlines_outlive_their_incident(&dev);
+    inventory_follows_the_keys(&dev);
+}
+
+fn reports_claim_only_what_exists(dev: &DevCluster) {
+    let page = write_report(dev, "soc2", "html");
+    let (page, _) = page.split_once("<script").unwrap();
+    for expected in [
+        "(development cluster)",
+        "log begins at",
+        "oidc:group:admins",
+    ] {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    for unwanted in [
+        "`",
+        "single sign-on",
+        "subject to an approval rule",
+        ">gap<",
+    ] {
+        assert!(!page.contains(unwanted), "{unwanted}: {page}");
+    }
+    let report = |since, until| dev.json(&["report", "soc2", "--since", since, "--until", until]);
+    let past = report("2020-01-01", "2021-01-01");
+    assert_eq!(past["covered"], Value::Null);
+    let controls = past["controls"].as_array().unwrap();
+    assert!(controls.iter().all(|one| one["answer"] != "shown"));
+    let open_ended = report("2020-01-01", "2099-01-01");
+    let covered = &open_ended["covered"];
+    assert!(seconds_between(&covered["since"], &covered["until"]) < HOUR);
+    assert!(open_ended["warnings"].to_string().contains("has not ended"));
+}
+
+fn deadlines_outlive_their_incident(dev: &DevCluster) {
+    let list = || String::from_utf8(dev.run(&["incident", "list"]).stdout).unwrap();
+    let closed = dev.run(&["incident", "close", "2"]);
+    assert_eq!(code(&closed), 0);
+    assert!(complaint(&closed).contains("incident note 2 TEXT --done gdpr"));
+    assert!(list().contains("gdpr 2025-01-09T09:40:00Z (overdue)"));
+    let refusal = complaint(&dev.run(&["incident", "note", "2", "more"]));
+    assert!(refusal.contains("only a note with --done"), "{refusal}");
+    dev.json(&["incident", "note", "2", "sent", "--done", "gdpr"]);
+    assert!(!list().contains("overdue"));
+
+    let opened = dev.json(&["incident", "open", "a drill", "--duty", "none"]);
+    assert_eq!(opened["duties"], json!([]));
+    let closed = dev.run(&["incident", "close", "3"]);
+    assert_eq!((code(&closed), complaint(&closed)), (0, String::new()));
+}
+
+fn inventory_follows_the_keys(dev: &DevCluster) {
+    let inventory = || dev.json(&["report", "crypto"]).to_string();
+    assert!(!inventory().contains("RSA"));
+    dev.json(&["cluster", "settings", "--jwt-key", "rs256"]);
+    wait_until("an RSA key is listed", PATIENCE, || {
+        inventory().contains("RSA-2048-PKCS1-SHA256").then_some(())
+    });
 }
 
 fn review_access(dev: &DevCluster) {

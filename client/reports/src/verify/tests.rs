@@ -64,6 +64,7 @@ fn sealed(is_page: bool, subject: &str) -> String {
         query_results: vec![QueryResult {
             query: "q".into(),
             summary: "1 a".into(),
+            definition: "b".into(),
             count: Some(1),
             leaves: vec![0],
         }],
@@ -86,6 +87,7 @@ fn sealed(is_page: bool, subject: &str) -> String {
         log_origin: ORIGIN.into(),
         vkey: signer().verifier().to_string(),
         checkpoint: proof.checkpoint,
+        ..Report::default()
     };
     let document = match is_page {
         true => html::to_html(&report).unwrap(),

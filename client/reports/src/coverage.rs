@@ -1,0 +1,246 @@
+//! Determines which part of a requested period the audit log covers, and why the rest is missing.
+
+use std::ops::Range;
+
+use mintmark_client::connect::send_request;
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::Failure;
+use mintmark_html::text::count;
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest, TailRequest};
+use mintmark_state::erased::LOST_LEAF_ACTION;
+use mintmark_verifier::leaf::read_leaf_at;
+use mintmark_verifier::search::search_leaves;
+use mintmark_verifier::server::audit_client;
+use tonic::transport::Channel;
+
+use super::document::CoveredPeriod;
+use super::facts::ClusterFacts;
+
+/// The extent of the audit log, and its holes.
+#[derive(Debug, Default)]
+pub struct LogHistory {
+    /// The time of the first event that the caller may read.
+    begins_at: Option<Timestamp>,
+    /// The periods that restores may have removed from the log.
+    restores: Vec<Range<Timestamp>>,
+    /// Whether the cluster runs on old data, and waits for an operator to confirm the restore.
+    is_restore_unconfirmed: bool,
+    /// Whether the caller's role hides restores, erased events and the start of the log.
+    is_scoped: bool,
+    erased: u64,
+    lost: u64,
+}
+
+impl LogHistory {
+    pub async fn read(
+        since: Timestamp,
+        facts: &ClusterFacts,
+        channel: &Channel,
+    ) -> Result<Self, Failure> {
+        let mut history = Self {
+            begins_at: first_event_time(0, channel).await?,
+            is_scoped: facts.cluster_wide.is_none(),
+            ..Self::default()
+        };
+        let Some(cluster) = &facts.cluster_wide else {
+            return Ok(history);
+        };
+        history.is_restore_unconfirmed = cluster.status.hold.is_some();
+        // A restore after the end of the period can also remove a part of it.
+        let query = SearchRequest {
+            actions: vec!["cluster.epoch".to_owned()],
+            since_ms: since.unix_millis(),
+            ..SearchRequest::default()
+        };
+        let mut epochs = Vec::new();
+        let client = audit_client(channel);
+        search_leaves(client, query, Consistency::default(), |leaf| {
+            epochs.extend((leaf.decision != "denied").then_some((leaf.index, leaf.time_ms)));
+            Ok(())
+        })
+        .await?;
+        // The state records exactly what the latest restore lost. For earlier ones, the preceding event has to do.
+        if let Some(latest) = &cluster.status.rebirth {
+            epochs.pop();
+            let times = [latest.known_until_ms, latest.began_at_ms];
+            let [from, to] = times.map(Timestamp::from_unix_millis);
+            history.restores.push(from..to);
+        }
+        for (index, time_ms) in epochs {
+            let to = Timestamp::from_unix_millis(time_ms);
+            let from = first_event_time(index.saturating_sub(1), channel).await?;
+            history.restores.push(from.unwrap_or(to)..to);
+        }
+        history.restores.sort_by_key(|lost| lost.end);
+        Ok(history)
+    }
+
+    /// Accounts for an event of the requested period.
+    pub fn observe(&mut self, leaf: &Leaf) {
+        if leaf.action == LOST_LEAF_ACTION {
+            self.lost = self.lost.saturating_add(1);
+        } else if !leaf.erased_sha256.is_empty() {
+            self.erased = self.erased.saturating_add(1);
+        }
+    }
+
+    /// Returns the part of `period` between the first event and `now`, unless a restore removed all of it.
+    pub fn covered(&self, period: &Range<Timestamp>, now: Timestamp) -> Option<CoveredPeriod> {
+        let (from, to) = (period.start.max(self.begins_at?), period.end.min(now));
+        let removes_all = |lost: &Range<Timestamp>| lost.start < from && to <= lost.end;
+        (from < to && !self.restores.iter().any(removes_all)).then(|| CoveredPeriod {
+            since: from.floor_to_second().to_string(),
+            until: to.floor_to_second().to_string(),
+        })
+    }
+
+    /// Describes each reason why the log is an incomplete record of `period`.
+    pub fn warnings(&self, period: &Range<Timestamp>, now: Timestamp) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.covered(period, now).is_none() {
+            warnings.push("The audit log covers no part of the requested period.".to_owned());
+        }
+        if let Some(first) = self.begins_at.filter(|first| *first > period.start) {
+            let log = match self.is_scoped {
+                true => "The visible part of the audit log",
+                false => "The audit log",
+            };
+            warnings.push(format!(
+                "{log} begins at {}. This report has no evidence for the time before that.",
+                first.floor_to_second()
+            ));
+        }
+        if period.end > now {
+            warnings.push(format!(
+                "The requested period has not ended. This report has no evidence for the time after {}.",
+                now.floor_to_second()
+            ));
+        }
+        let overlaps =
+            |lost: &&Range<Timestamp>| lost.start < period.end && period.start < lost.end;
+        warnings.extend(self.restores.iter().filter(overlaps).map(|lost| {
+            format!(
+                "The cluster was restored at {}. Events between {} and the restore may be missing.",
+                lost.end.floor_to_second(),
+                lost.start.floor_to_second()
+            )
+        }));
+        if self.is_restore_unconfirmed {
+            warnings.push("The cluster is running on outdated data and awaits confirmation of a restore. Recent events are missing.".to_owned());
+        }
+        if self.erased > 0 {
+            warnings.push(format!(
+                "The retention settings erased the details of {} in this period. Erased events are still counted by \
+                 action, but not in the figures for the admin socket and for minted SVIDs.",
+                count(self.erased, "event")
+            ));
+        }
+        if self.lost > 0 {
+            warnings.push(format!(
+                "All servers have lost the content of {} in this period, so the figures may be too low.",
+                count(self.lost, "event")
+            ));
+        }
+        if self.is_scoped {
+            warnings.push("The author's role is limited to a scope. This report omits other events, the configuration and the access list, and cannot show restores, erased events or whether this is a development cluster.".to_owned());
+        }
+        warnings
+    }
+}
+
+/// Returns the time of the first readable event at or after index `start`.
+async fn first_event_time(start: u64, channel: &Channel) -> Result<Option<Timestamp>, Failure> {
+    let request = TailRequest {
+        start,
+        ..TailRequest::default()
+    };
+    let mut client = audit_client(channel);
+    let mut stream = send_request("read the log", client.tail(request)).await?;
+    let failed = |status| Failure::from_status("read the log", &status);
+    while let Some(message) = stream.message().await.map_err(failed)? {
+        for (index, bytes) in (message.first_index..).zip(&message.leaves) {
+            let leaf = read_leaf_at(index, bytes)?;
+            // A lost event has no time of its own.
+            if leaf.action != LOST_LEAF_ACTION {
+                return Ok(Some(Timestamp::from_unix_millis(leaf.time_ms)));
+            }
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = day(100);
+
+    const fn day(number: i64) -> Timestamp {
+        Timestamp::from_unix_secs(number * 86_400)
+    }
+
+    fn log_since_day_10() -> LogHistory {
+        LogHistory {
+            begins_at: Some(day(10)),
+            ..LogHistory::default()
+        }
+    }
+
+    #[track_caller]
+    fn check(log: &LogHistory, days: Range<i64>, covered: Option<Range<i64>>, warnings: &[&str]) {
+        let period = day(days.start)..day(days.end);
+        let covered = covered.map(|days| CoveredPeriod {
+            since: day(days.start).to_string(),
+            until: day(days.end).to_string(),
+        });
+        assert_eq!(log.covered(&period, NOW), covered);
+        let found = log.warnings(&period, NOW);
+        assert_eq!(found.len(), warnings.len(), "{found:?}");
+        for (found, expected) in found.iter().zip(warnings) {
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+
+    #[test]
+    fn a_period_is_covered_only_from_the_first_event_until_now() {
+        let log = log_since_day_10();
+        check(&log, 20..100, Some(20..100), &[]);
+        check(&log, 0..50, Some(10..50), &["begins at 1970-01-11"]);
+        check(&log, 0..5, None, &["no part", "begins at"]);
+        check(&log, 50..200, Some(50..100), &["has not ended"]);
+        check(&log, 150..200, None, &["no part", "has not ended"]);
+    }
+
+    #[test]
+    fn a_restore_is_reported_for_every_period_that_it_affects() {
+        let mut log = log_since_day_10();
+        log.restores.push(day(40)..day(60));
+        let restored = "restored at 1970-03-02T00:00:00Z. Events between 1970-02-10";
+        check(&log, 20..30, Some(20..30), &[]);
+        check(&log, 20..50, Some(20..50), &[restored]);
+        check(&log, 45..55, None, &["no part", restored]);
+        check(&log, 70..80, Some(70..80), &[]);
+        log.is_restore_unconfirmed = true;
+        check(&log, 70..80, Some(70..80), &["outdated data"]);
+    }
+
+    #[test]
+    fn erased_lost_and_hidden_events_are_reported() {
+        let mut log = log_since_day_10();
+        log.observe(&Leaf::default());
+        for action in ["x509.issue", "jwt.issue", LOST_LEAF_ACTION] {
+            log.observe(&Leaf {
+                action: action.to_owned(),
+                erased_sha256: vec![1; 32],
+                ..Leaf::default()
+            });
+        }
+        let warnings = ["details of 2 events", "content of 1 event in"];
+        check(&log, 20..30, Some(20..30), &warnings);
+        let mut log = log_since_day_10();
+        log.is_scoped = true;
+        let warnings = ["visible part", "limited to a scope"];
+        check(&log, 0..30, Some(10..30), &warnings);
+    }
+}
