@@ -238,6 +238,8 @@ actions! {
     LocateAgents = "mintmark.cluster.LocateAgents", ADMINS, Read;
     /// Explain which entries match.
     ExplainEntries = "mintmark.cluster.ExplainEntries", ADMINS, Read;
+    /// Try changes to entries without making them.
+    CheckEntries = "mintmark.cluster.CheckEntries", ADMINS, Read;
     /// Shows who can obtain an identity or a secret.
     ExplainAccess = "mintmark.cluster.ExplainAccess", ADMINS, Read;
     /// Search entries by keyword.
@@ -276,6 +278,8 @@ actions! {
     ChangeApprovalRule = "mintmark.approval.ChangeRule", LOCAL, GrantPrivileges;
     /// List approval requests.
     ListRequests = "mintmark.approval.ListRequests", ADMINS, Read;
+    /// Find out why approval requests cannot succeed.
+    CheckRequests = "mintmark.approval.CheckRequests", ADMINS, Read;
     /// Show an approval request.
     GetRequest = "mintmark.approval.GetRequest", ADMINS, Read;
     /// Approve another operator's request.

@@ -124,6 +124,35 @@ impl wire::approvals_server::Approvals for ApprovalService {
         Ok(Response::new(found.ok_or_else(|| unknown(&id))?))
     }
 
+    async fn check_requests(
+        &self,
+        request: Request<wire::CheckRequestsRequest>,
+    ) -> Result<Response<wire::CheckRequestsResponse>, Status> {
+        let (caller, permit) = self
+            .guard
+            .authorize(&request, Action::CheckRequests)
+            .await?;
+        let id = &request.get_ref().id;
+        let is_wanted = |state: &State, one: &ActionRequest| {
+            matches!(one.state(), RequestState::Open | RequestState::Approved)
+                && (id.is_empty() || one.id == *id)
+                && can_see(&permit, state, one)
+        };
+        let mut slot = self.guard.acquire_query_slot(&caller).await;
+        let now = self.guard.host.clock.now();
+        let obstacles = slot.run_timed(|| {
+            // Work on a copy, so that the log can be applied meanwhile.
+            let state = self.guard.consensus.read(|state| {
+                let is_needed = state.action_requests().any(|one| is_wanted(state, one));
+                is_needed.then(|| state.clone())
+            })?;
+            let requests = state.action_requests().filter(|one| is_wanted(&state, one));
+            Some(state.request_obstacles(&Vec::from_iter(requests), now))
+        });
+        let obstacles = obstacles.unwrap_or_default();
+        Ok(Response::new(wire::CheckRequestsResponse { obstacles }))
+    }
+
     async fn approve(
         &self,
         request: Request<wire::ApproveRequest>,

@@ -26,7 +26,7 @@ use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::{
     MigrateKek, RevokeAuthority, RevokeJoinToken, TaintAuthority, command,
 };
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind};
+use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry};
 use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_signer::{AdmissionKeys, AuditLogKey};
 use mintmark_state::State;
@@ -36,6 +36,7 @@ use self::backup::BackupStream;
 use self::lookup::EntrySearch;
 use self::responses::ExplainQuery;
 use self::status::StatusReader;
+use super::entry::EntryService;
 use crate::cluster::commit_probe::CommitProber;
 use crate::cluster::settings::SettingsUpdate;
 use crate::cluster::{admission, format, removal, settings, witnesses};
@@ -363,6 +364,20 @@ impl wire::cluster_server::Cluster for ClusterService {
         Ok(Response::new(
             self.guard.read_with_query_slot(&caller, explain).await,
         ))
+    }
+
+    async fn check_entries(
+        &self,
+        request: Request<wire::CheckEntriesRequest>,
+    ) -> Result<Response<wire::CheckEntriesResponse>, Status> {
+        let (caller, permit) = self.guard.authorize(&request, Action::CheckEntries).await?;
+        let entries = EntryService(self.guard.clone());
+        let agents_of = |state: &State, entry: &Entry| {
+            let now = self.guard.host.clock.now();
+            responses::serving_agents(state, &permit.view(state), entry, now)
+        };
+        let checked = entries.dry_run(&caller, &permit, request.get_ref(), agents_of);
+        Ok(Response::new(Box::pin(checked).await?))
     }
 
     async fn explain_access(

@@ -5,8 +5,8 @@
 //! `mintmark_state::entries`.
 
 mod batch;
+mod dry_run;
 mod filter;
-
 mod sync;
 
 use std::sync::Arc;

@@ -67,6 +67,25 @@ pub struct GetRequestResponse {
     pub demands_authenticators: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckRequestsRequest {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckRequestsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub obstacles: ::prost::alloc::vec::Vec<Obstacle>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Obstacle {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub problem: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub next_step: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApproveRequest {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
@@ -688,6 +707,33 @@ pub mod approvals_client {
                 .insert(GrpcMethod::new("mintmark.approval.v1.Approvals", "GetRequest"));
             self.inner.unary(req, path, codec).await
         }
+        /// Why pending requests cannot succeed. It tries them on a copy of the state, so do not poll it.
+        pub async fn check_requests(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckRequestsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckRequestsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.approval.v1.Approvals/CheckRequests",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mintmark.approval.v1.Approvals", "CheckRequests"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Adds the approval of a person. The last one that is needed carries the action out.
         pub async fn approve(
             &mut self,
@@ -931,6 +977,13 @@ pub mod approvals_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::GetRequestResponse>, tonic::Status>,
         > + Send;
+        /// Why pending requests cannot succeed. It tries them on a copy of the state, so do not poll it.
+        fn check_requests(
+            &self,
+            request: tonic::Request<super::CheckRequestsRequest>,
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CheckRequestsResponse>, tonic::Status>,
+        > + Send;
         /// Adds the approval of a person. The last one that is needed carries the action out.
         fn approve(
             &self,
@@ -1029,6 +1082,13 @@ pub mod approvals_server {
                         &self.0,
                         request,
                         |service, request| Box::pin(T::get_request(service, request)),
+                    )
+                }
+                "/mintmark.approval.v1.Approvals/CheckRequests" => {
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::check_requests(service, request)),
                     )
                 }
                 "/mintmark.approval.v1.Approvals/Approve" => {

@@ -853,6 +853,49 @@ pub struct Namesake {
 }
 /// Entries for a SPIFFE ID or that a selector set (nearly) matches, with the
 /// agents that may serve them.
+/// The changes are tried in the order of these fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckEntriesRequest {
+    /// each an encoded spire.api.types.Entry
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub create: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// the same, with all fields and the expected revision
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub update: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(string, repeated, tag = "3")]
+    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckEntriesResponse {
+    /// one for each change, in order
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<check_entries_response::Result>,
+    /// the first parents of the accepted entries, and the agents that would serve them
+    #[prost(message, repeated, tag = "2")]
+    pub parents: ::prost::alloc::vec::Vec<check_entries_response::Parent>,
+    #[prost(bool, tag = "3")]
+    pub needs_approval: bool,
+    /// the caller may not change entries, so the results are those of the admin socket
+    #[prost(bool, tag = "4")]
+    pub is_read_only: bool,
+}
+/// Nested message and enum types in `CheckEntriesResponse`.
+pub mod check_entries_response {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Result {
+        #[prost(int32, tag = "1")]
+        pub code: i32,
+        #[prost(string, tag = "2")]
+        pub message: ::prost::alloc::string::String,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Parent {
+        #[prost(string, tag = "1")]
+        pub id: ::prost::alloc::string::String,
+        #[prost(string, repeated, tag = "2")]
+        pub agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExplainEntriesRequest {
     #[prost(string, tag = "1")]
@@ -1424,6 +1467,31 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// A dry run of the batch methods of SPIRE's Entry service. It changes nothing, and records no audit event.
+        pub async fn check_entries(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckEntriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckEntriesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/CheckEntries",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "CheckEntries"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Who can obtain an identity or a secret, and by which path.
         pub async fn explain_access(
             &mut self,
@@ -1833,6 +1901,13 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
+        /// A dry run of the batch methods of SPIRE's Entry service. It changes nothing, and records no audit event.
+        fn check_entries(
+            &self,
+            request: tonic::Request<super::CheckEntriesRequest>,
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::CheckEntriesResponse>, tonic::Status>,
+        > + Send;
         /// Who can obtain an identity or a secret, and by which path.
         fn explain_access(
             &self,
@@ -2041,6 +2116,13 @@ pub mod cluster_server {
                         &self.0,
                         request,
                         |service, request| Box::pin(T::explain_entries(service, request)),
+                    )
+                }
+                "/mintmark.cluster.v1.Cluster/CheckEntries" => {
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::check_entries(service, request)),
                     )
                 }
                 "/mintmark.cluster.v1.Cluster/ExplainAccess" => {

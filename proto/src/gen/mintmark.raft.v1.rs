@@ -1251,6 +1251,13 @@ pub struct RecordDenial {
     pub subject: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    /// Since format 7: the SPIFFE ID of the caller, which becomes the event's actor, and the entry that the request was about.
+    #[prost(string, tag = "4")]
+    pub requester: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub entry_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub spiffe_id: ::prost::alloc::string::String,
 }
 /// Drops what ended before the command's time: tokens, idempotency keys, serials,
 /// entries past their expiry, retired authorities.

@@ -327,6 +327,24 @@ impl ExplainQuery {
     }
 }
 
+/// Returns the agents that may serve an entry.
+pub(super) fn serving_agents(
+    state: &State,
+    view: &ScopedState<'_>,
+    entry: &mintmark_proto::mintmark::state::v1::Entry,
+    now: Timestamp,
+) -> Option<Vec<String>> {
+    let query = ExplainQuery::from_wire(&wire::ExplainEntriesRequest {
+        spiffe_id: entry.spiffe_id.clone(),
+        selectors: Vec::new(),
+    });
+    let mut matches = explain_entries(state, view, &query.ok()?, now)
+        .matches
+        .into_iter();
+    let own = matches.find(|one| one.entry.as_ref().is_some_and(|one| one.id == entry.id));
+    own.map(|one| one.agents)
+}
+
 /// Returns the entries of an identity, or those that the selectors match or nearly match, with the agents that may
 /// serve them. Without selectors, none are reported as missing.
 pub(super) fn explain_entries(

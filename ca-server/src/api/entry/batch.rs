@@ -175,7 +175,7 @@ impl EntryService {
 }
 
 /// Splits off the valid items. The second vector has `None` at their positions and the error at all others.
-fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
+pub(super) fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
     let mut acceptable = Vec::new();
     let places = asked.into_iter().map(|item| match item {
         Ok(item) => {
@@ -189,7 +189,7 @@ fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
 }
 
 /// Splits items into groups that fit into one command. An oversized item gets its own group, which the log rejects.
-fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
+pub(super) fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
     let mut parts: Vec<Vec<T>> = Vec::new();
     let mut bytes = 0_usize;
     for item in items {
@@ -209,7 +209,7 @@ fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
 }
 
 /// Fills the positions of the valid items with their outcomes.
-fn merge(
+pub(super) fn merge(
     places: Vec<Option<ApiError>>,
     decided: Vec<ItemOutcome>,
 ) -> Result<Vec<ItemOutcome>, ApiError> {

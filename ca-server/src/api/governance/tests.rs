@@ -407,6 +407,19 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
             };
             told(cluster.explain_entries(by!(asked)).await)
         }
+        Action::CheckEntries => {
+            let asked = cluster::CheckEntriesRequest {
+                delete: vec!["umbrella-web".to_owned()],
+                ..cluster::CheckEntriesRequest::default()
+            };
+            let checked = cluster.check_entries(by!(asked)).await;
+            // A refusal repeats the ID that the caller sent.
+            told(
+                checked.map(|all| {
+                    all.map(|all| Vec::from_iter(all.results.iter().map(|one| one.code)))
+                }),
+            )
+        }
         Action::ExplainAccess => {
             let id = format!("spiffe://example.org/{OTHERS}/web");
             let target = Some(cluster::explain_access_request::Target::SpiffeId(id));
@@ -658,6 +671,9 @@ async fn ask_of_approvals(
         }
         Action::ListRequests => {
             told!(approvals.list_requests(approval::ListRequestsRequest::default()))
+        }
+        Action::CheckRequests => {
+            told!(approvals.check_requests(approval::CheckRequestsRequest::default()))
         }
         Action::GetRequest => told!(approvals.get_request(approval::GetRequestRequest { id })),
         Action::ApproveRequest => {

@@ -12,6 +12,7 @@ mod commands;
 mod critical;
 mod execution;
 mod policy;
+mod rehearsal;
 mod requests;
 mod review;
 mod signatures;

@@ -89,7 +89,7 @@ impl State {
 
     /// Returns the action if the requester is still authorized to request it, its approvals still count, and the
     /// affected objects are unchanged.
-    fn current_action(
+    pub(super) fn current_action(
         &self,
         request: &ActionRequest,
         actor: &Actor,
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// Applies the action as if it had just been submitted.
-    fn perform(
+    pub(super) fn perform(
         &mut self,
         context: &mut ApplyContext<'_>,
         id: &RequestId,

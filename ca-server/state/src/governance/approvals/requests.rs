@@ -73,7 +73,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    fn new_request(
+    pub(super) fn new_request(
         &self,
         context: &ApplyContext<'_>,
         body: &OpenRequest,

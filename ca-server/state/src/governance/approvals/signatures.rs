@@ -183,7 +183,7 @@ impl State {
     }
 
     /// Checks that the approver is not the requester and has held a suitable role since before the request.
-    fn check_approver(
+    pub(super) fn check_approver(
         &self,
         approver: &str,
         request: &ActionRequest,
