@@ -41,6 +41,6 @@ with socket.socket(type=socket.SOCK_DGRAM) as server:
     server.bind(("10.99.0.1", 53))
     while True:
         asked, client = server.recvfrom(512)
-        # Whoever gets no answer asks again.
-        with contextlib.suppress(subprocess.CalledProcessError):
+        # A client retries if it gets no response. Sending fails if its pod was deleted in the meantime.
+        with contextlib.suppress(subprocess.CalledProcessError, OSError):
             server.sendto(answer(asked), client)
