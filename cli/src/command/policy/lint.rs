@@ -516,7 +516,10 @@ impl Linter {
             ("startswith", Some(Known::Input(input))) => {
                 self.warn(span, input.text_problem(text(1)?, true))
             }
-            ("regex.match" | "regex.split" | "regex.find_n", _) => self.check_regex(span, text(0)?),
+            (
+                "regex.match" | "regex.split" | "regex.find_n" | "regex.find_all_string_submatch_n",
+                _,
+            ) => self.check_regex(span, text(0)?),
             ("regex.replace", _) => self.check_regex(span, text(1)?),
             ("glob.match", _) => {
                 let problem = glob::compile(text(0)?, "").err();
