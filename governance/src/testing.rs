@@ -39,7 +39,7 @@ pub struct SignedAssertion {
     pub authenticator_data: Vec<u8>,
     /// The client data JSON.
     pub client_data: Vec<u8>,
-    /// The signature as `r || s`.
+    /// The signature, as `r || s` for ES256.
     pub signature: Vec<u8>,
 }
 
@@ -62,10 +62,17 @@ impl SoftwareAuthenticator {
     /// If key generation fails.
     #[must_use]
     pub fn new(page: ApprovalPageOrigin) -> Self {
+        Self::with_algorithm(page, KeyAlgorithm::EcP256)
+    }
+
+    /// Like [`Self::new`], with a key of this type.
+    ///
+    /// # Panics
+    /// If key generation fails.
+    #[must_use]
+    pub fn with_algorithm(page: ApprovalPageOrigin, algorithm: KeyAlgorithm) -> Self {
         Self {
-            key: SigningKey::generate(KeyAlgorithm::EcP256)
-                .expect("a key")
-                .into(),
+            key: SigningKey::generate(algorithm).expect("a key").into(),
             host: page.host().to_owned(),
             page,
             knows_user: true,

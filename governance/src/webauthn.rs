@@ -12,6 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use der::asn1::UintRef;
 use der::{Decode as _, Sequence};
 use mintmark_identity::jose::JwsAlgorithm;
+use mintmark_identity::jose::jwk::Jwk;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
@@ -23,6 +24,8 @@ const FLAGS_NEEDED: u8 = 0b0000_0101;
 const SHA256_LENGTH: usize = 32;
 /// Length of each half of a signature.
 const SCALAR_LENGTH: usize = 32;
+/// Length of a signature by the smallest accepted RSA key. An ES256 signature is always shorter.
+const RSA_SIGNATURE_LENGTH_MIN: usize = 256;
 /// Domain separator for registration, so that a registration cannot be mistaken for an approval.
 const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
 
@@ -100,7 +103,7 @@ pub struct Assertion<'a> {
     pub authenticator_data: &'a [u8],
     /// The client data JSON from the browser.
     pub client_data: &'a [u8],
-    /// The ES256 signature as `r || s`.
+    /// The signature: `r || s` for ES256, or PKCS #1 v1.5 for RS256.
     pub signature: &'a [u8],
 }
 
@@ -167,9 +170,29 @@ impl Assertion<'_> {
         }
         let client_sha256 = Sha256::digest(self.client_data);
         let message = [self.authenticator_data, client_sha256.as_slice()].concat();
-        let verified = JwsAlgorithm::Es256.verify(spki, &message, self.signature);
+        let verified = key_algorithm(spki).verify(spki, &message, self.signature);
         verified.map_err(|_| AssertionError::InvalidSignature)?;
         Ok(page)
+    }
+}
+
+/// Returns the algorithm with which an authenticator's key is verified. Windows Hello often has only RSA keys.
+#[must_use]
+pub fn key_algorithm(spki: &[u8]) -> JwsAlgorithm {
+    // Revocation compares keys byte by byte, so a second encoding of an RSA key must not verify.
+    let is_canonical_rsa = |key: Jwk| key.is_rsa() && key.to_spki().is_ok_and(|der| der == spki);
+    match Jwk::from_spki(spki).is_ok_and(is_canonical_rsa) {
+        true => JwsAlgorithm::Rs256,
+        false => JwsAlgorithm::Es256,
+    }
+}
+
+/// Converts a signature from the form in which browsers return it to that of [`Assertion::signature`].
+#[must_use]
+pub fn signature_from_browser(signature: &[u8]) -> Option<Vec<u8>> {
+    match signature.len() >= RSA_SIGNATURE_LENGTH_MIN {
+        true => Some(signature.to_vec()),
+        false => der_to_fixed_width_signature(signature),
     }
 }
 
@@ -272,6 +295,21 @@ mod tests {
         assert_eq!(refused(&elsewhere), AssertionError::OriginMismatch);
         let other = SigningKey::generate(KeyAlgorithm::EcP256).unwrap();
         let verified = good.assertion().verify(other.spki_der(), &[7; 32]);
+        assert_eq!(verified, Err(AssertionError::InvalidSignature));
+    }
+
+    #[test]
+    fn an_rsa_authenticator_signs_with_rs256() {
+        let page = ApprovalPageOrigin::parse("https://ca.example.org").unwrap();
+        let rsa = SoftwareAuthenticator::with_algorithm(page.clone(), KeyAlgorithm::Rsa2048);
+        let mut signed = rsa.sign(&[7; 32]);
+        signed.signature = signature_from_browser(&signed.signature).unwrap();
+        let verified = signed.assertion().verify(rsa.public_key(), &[7; 32]);
+        assert_eq!(verified, Ok(page));
+        let padded = [rsa.public_key(), &[0]].concat();
+        assert!(signed.assertion().verify(&padded, &[7; 32]).is_err());
+        signed.signature[100] ^= 1;
+        let verified = signed.assertion().verify(rsa.public_key(), &[7; 32]);
         assert_eq!(verified, Err(AssertionError::InvalidSignature));
     }
 

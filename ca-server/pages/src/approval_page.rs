@@ -19,7 +19,7 @@ use maud::{Markup, html};
 use mintmark_consensus::Consensus;
 use mintmark_governance::approval::RequestId;
 use mintmark_governance::webauthn::{
-    ApprovalPageOrigin, der_to_fixed_width_signature, registration_challenge,
+    ApprovalPageOrigin, registration_challenge, signature_from_browser,
 };
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -87,7 +87,7 @@ impl SignedForm {
             credential_id: decode(&self.credential)?,
             authenticator_data: decode(&self.authenticator_data)?,
             client_data: decode(&self.client_data)?,
-            signature: der_to_fixed_width_signature(&decode(&self.signature)?)?,
+            signature: signature_from_browser(&decode(&self.signature)?)?,
         })
     }
 }
@@ -232,12 +232,19 @@ async fn show_registration(
     let id = id.ok_or_else(|| not_found("the SPIFFE ID does not identify an operator"))?;
     let title = "Add an authenticator";
     let challenge = URL_SAFE_NO_PAD.encode(registration_challenge(operator));
+    let accepts_rsa = pages.consensus.read(State::accepts_rsa_authenticators);
     let body = html! {
-        main data-host=(page.host()) data-challenge=(challenge) data-user=(id) {
+        main data-host=(page.host()) data-challenge=(challenge) data-user=(id) data-rsa[accepts_rsa] {
             h1 { (title) }
             p {
                 "Register a security key, a phone or this computer to approve requests as " (operator)
                 ". The authenticator must perform user verification (PIN or biometric)."
+            }
+            @if !accepts_rsa {
+                p {
+                    "Authenticators that support only RS256, such as Windows Hello on some computers, can be added after "
+                    code { "mintmark cluster finish-upgrade" } "."
+                }
             }
             (sign_button("Add"))
         }

@@ -48,6 +48,10 @@ pub const FORMAT_TOKENLESS_JOINS: u32 = 7;
 pub const FORMAT_KUBERNETES_CLUSTERS: u32 = 7;
 /// From this format on mesh proxies can request the SVIDs of pods, and a new root waits until they have renewed.
 pub const FORMAT_MESH_PROXIES: u32 = 7;
+/// From this format on entries can select GitLab's `ref_path` and `job_*` claims, and GitHub's enterprise claims.
+pub const FORMAT_CI_CLAIMS: u32 = 7;
+/// From this format on authenticators can have RSA keys.
+pub const FORMAT_RSA_AUTHENTICATORS: u32 = 7;
 
 /// Returns the first format that has every field set in these authorities.
 pub fn authorities_format<'a>(authorities: impl IntoIterator<Item = &'a Authority>) -> u32 {

@@ -16,6 +16,24 @@ use serde_json::{Value, json};
 
 use super::PATIENCE;
 
+/// COSE algorithm identifiers.
+const ES256: i32 = -7;
+const RS256: i32 = -257;
+
+/// Makes the authenticator support only this one of the algorithms that the page offers.
+fn restrict_algorithm(browser: &Browser, algorithm: i32) {
+    browser.evaluate(&format!(
+        "(() => {{
+            const create = navigator.credentials.create.bind(navigator.credentials);
+            navigator.credentials.create = ({{ publicKey }}) => {{
+                const pubKeyCredParams = publicKey.pubKeyCredParams.filter((one) => one.alg === {algorithm});
+                if (pubKeyCredParams.length === 0) throw new Error('the page does not offer the algorithm');
+                return create({{ publicKey: {{ ...publicKey, pubKeyCredParams }} }});
+            }};
+        }})()"
+    ));
+}
+
 /// Signs in a member of `group`.
 fn sign_in(
     browser: &Browser,
@@ -56,12 +74,21 @@ fn press(browser: &Browser, says: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authenticator_approves_what_its_page_shows_until_it_is_withdrawn() {
+    approve_in_browser(ES256).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_authenticator_that_supports_only_rs256_approves_too() {
+    approve_in_browser(RS256).await;
+}
+
+async fn approve_in_browser(algorithm: i32) {
     let started = tokio::task::block_in_place(Browser::start);
     let Some(browser) = available_or_skip("approving in a browser", started) else {
         return;
     };
     let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
-    tokio::task::block_in_place(|| approve_and_withdraw(&browser, &provider));
+    tokio::task::block_in_place(|| approve_and_withdraw(&browser, &provider, algorithm));
 }
 
 fn active_x509_authority(authorities: &Value) -> String {
@@ -70,7 +97,7 @@ fn active_x509_authority(authorities: &Value) -> String {
     x509.unwrap()["id"].as_str().unwrap().to_owned()
 }
 
-fn approve_and_withdraw(browser: &Browser, provider: &FakeIdentityProvider) {
+fn approve_and_withdraw(browser: &Browser, provider: &FakeIdentityProvider, algorithm: i32) {
     let dev = DevCluster::start(&[]);
     dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
     let security = ["grant", "create", "--role", "security", "--who"];
@@ -99,6 +126,7 @@ fn approve_and_withdraw(browser: &Browser, provider: &FakeIdentityProvider) {
     let authenticator = browser.add_authenticator();
     let added = run_with_browser(&ada, &add, |address| {
         browser.open(&address, 375);
+        restrict_algorithm(browser, algorithm);
         browser.evaluate("document.querySelector('button').click()");
     });
     assert!(added.status.success(), "{added:?}");

@@ -18,7 +18,7 @@ use mintmark_client::notice::print_note;
 use mintmark_client::remote::callback::BrowserCallback;
 use mintmark_client::remote::session::signed_in_identity;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
-use mintmark_governance::webauthn::der_to_fixed_width_signature;
+use mintmark_governance::webauthn::signature_from_browser;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_proto::code;
 use mintmark_proto::mintmark::approval::v1 as wire;
@@ -209,7 +209,7 @@ fn parse_answer(name: String, answer: &str) -> Option<wire::NewAuthenticator> {
             credential_id,
             authenticator_data,
             client_data,
-            signature: der_to_fixed_width_signature(&signature)?,
+            signature: signature_from_browser(&signature)?,
         }),
     })
 }
@@ -225,6 +225,10 @@ mod tests {
         let answer = parts.map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
         let read = parse_answer("key".to_owned(), &answer).unwrap();
         assert_eq!(read.assertion.unwrap().signature.len(), 64);
+        let rsa = [&[1][..], &[2], &[3], &[4], &[5; 256]];
+        let rsa = rsa.map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
+        let read = parse_answer("laptop".to_owned(), &rsa).unwrap();
+        assert_eq!(read.assertion.unwrap().signature, [5; 256]);
         for bad in [
             "",
             "AQ.Ag.Aw",

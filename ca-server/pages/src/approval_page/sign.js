@@ -42,6 +42,8 @@ const register = async () => {
   if (!/^http:\/\/127\.0\.0\.1:[0-9]+\/callback$/.test(back)) {
     throw new Error("run `mintmark authenticator add` to open this page");
   }
+  // COSE identifiers in order of preference: ES256, then RS256.
+  const algorithms = "rsa" in main.dataset ? [-7, -257] : [-7];
   const created = await navigator.credentials.create({
     publicKey: {
       rp: { id: main.dataset.host, name: "Mintmark" },
@@ -51,7 +53,7 @@ const register = async () => {
         displayName: main.dataset.user,
       },
       challenge: decode(main.dataset.challenge),
-      pubKeyCredParams: [{ type: "public-key", alg: -7 }],
+      pubKeyCredParams: algorithms.map((alg) => ({ type: "public-key", alg })),
       authenticatorSelection: { residentKey: "required", userVerification: "required" },
     },
   });

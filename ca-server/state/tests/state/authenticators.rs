@@ -2,13 +2,15 @@
 
 use mintmark_governance::testing::SoftwareAuthenticator;
 use mintmark_governance::webauthn::{ApprovalPageOrigin, registration_challenge};
+use mintmark_identity::key_manager::KeyAlgorithm;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, Assertion, NewAuthenticator};
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{
-    AddAuthenticator, ApproveAction, ChangeApprovalRule, Refusal, WithdrawAuthenticator,
+    AddAuthenticator, ApproveAction, ChangeApprovalRule, RaiseFormat, Refusal,
+    WithdrawAuthenticator,
 };
-use mintmark_state::State;
 use mintmark_state::testing::*;
+use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3, State};
 
 use super::approvals::{ALICE, BOB, CAROL, Place, needs, taint};
 
@@ -178,4 +180,31 @@ fn somebody_else_approves_a_new_authenticator_while_approvals_are_on() {
     place.ask(CAROL, 1, add(CAROL, &key));
     place.approve(BOB, 1);
     assert_eq!(place.cluster.state.authenticators().len(), 1);
+}
+
+#[test]
+fn an_rsa_authenticator_is_refused_as_by_release_0_3_until_the_format_is_raised() {
+    let mut place = Place::in_format(FORMAT_RELEASE_0_3, needs(1));
+    place.cluster.accept(local_actor(), change_rule(None, PAGE));
+    place.sign_in();
+    let key = SoftwareAuthenticator::with_algorithm(page(), KeyAlgorithm::Rsa2048);
+    let bob = place.actor(BOB);
+    place
+        .cluster
+        .refuse(bob.clone(), add(BOB, &key), Refusal::NotAuthorized);
+    let format = FORMAT_NEWEST;
+    place
+        .cluster
+        .accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+    place.cluster.accept(bob, add(BOB, &key));
+    place
+        .cluster
+        .accept(local_actor(), change_rule(needs_authenticator(), ""));
+    place.cluster.sleep(1_000);
+    place.ask(ALICE, 1, taint());
+    let approval = approve(&place, BOB, &key, 1);
+    place.cluster.accept(unidentified_actor(), approval);
+    assert!(place.is_tainted());
+    let restored = State::decode(&place.cluster.state.encode()).unwrap();
+    assert!(restored == place.cluster.state);
 }

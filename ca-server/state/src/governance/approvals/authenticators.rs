@@ -11,6 +11,7 @@ use mintmark_governance::operator::Operator;
 use mintmark_governance::role::Permission;
 use mintmark_governance::webauthn::{self, ApprovalPageOrigin, registration_challenge};
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::jose::JwsAlgorithm;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::approval::v1::{Assertion, Authenticator};
 use mintmark_proto::mintmark::raft::v1::{AddAuthenticator, CommandResult, WithdrawAuthenticator};
@@ -19,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::is_pending;
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_RELEASE_0_3, FORMAT_RSA_AUTHENTICATORS};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of authenticators, including revoked ones.
@@ -181,7 +182,12 @@ impl State {
             client_data: &assertion.client_data,
             signature: &assertion.signature,
         };
-        let page = match is_short {
+        // A server of release 0.3 rejects an RSA key as a wrong assertion, so this one must do the same.
+        let is_supported = || {
+            self.accepts_rsa_authenticators()
+                || webauthn::key_algorithm(public_key) == JwsAlgorithm::Es256
+        };
+        let page = match is_short && is_supported() {
             true => signed.verify(public_key, challenge).ok(),
             false => None,
         };
@@ -218,6 +224,12 @@ impl State {
     #[must_use]
     pub fn approval_page(&self) -> Option<ApprovalPageOrigin> {
         ApprovalPageOrigin::parse(&self.approvals.page).ok()
+    }
+
+    /// Returns true if the cluster's format allows authenticators that sign with RS256.
+    #[must_use]
+    pub fn accepts_rsa_authenticators(&self) -> bool {
+        self.format_version() >= FORMAT_RSA_AUTHENTICATORS
     }
 
     /// Iterates over all authenticators, including revoked ones, ordered by ID.
