@@ -101,6 +101,22 @@ const GITLAB: PlatformClaims = PlatformClaims {
     )),
 };
 
+// The tables above are part of format 5, and must not change.
+const GITHUB_ADDED: PlatformClaims = PlatformClaims {
+    kind: GITHUB.kind,
+    owners: claims!["enterprise_id"],
+    others: claims!["enterprise"],
+    named: None,
+};
+
+const GITLAB_ADDED: PlatformClaims = PlatformClaims {
+    kind: GITLAB.kind,
+    owners: claims!["job_project_id", "job_namespace_id"],
+    others: claims!["job_namespace_path", "job_project_path", "ref_path"],
+    // The token of a child pipeline does not reveal whether a merge request started its parent.
+    named: Some(("pipeline_source", &["parent_pipeline"])),
+};
+
 const KUBERNETES: PlatformClaims = PlatformClaims {
     kind: "k8s_sa",
     owners: &[
@@ -116,6 +132,15 @@ const OTHER_KIND: &str = "jwt";
 
 /// All selector kinds that are derived from tokens.
 pub const TOKEN_SELECTOR_KINDS: [&str; 4] = [GITHUB.kind, GITLAB.kind, KUBERNETES.kind, OTHER_KIND];
+
+/// The version of the rules for claims. `apply()` must keep to the older one while servers of release 0.3 can run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClaimRules {
+    /// The rules of release 0.3.
+    Release03,
+    /// Adds claims of GitHub Enterprise and GitLab, and restricts GitLab's tags and child pipelines.
+    Current,
+}
 
 /// The platform that issues the tokens, which determines their claims.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -215,46 +240,51 @@ fn is_text(text: &str, length_max: usize) -> bool {
 }
 
 impl TokenPlatform {
-    const fn known_claims(&self) -> Option<&'static PlatformClaims> {
-        match self {
-            Self::GitHub => Some(&GITHUB),
-            Self::GitLab => Some(&GITLAB),
-            Self::Kubernetes => Some(&KUBERNETES),
-            Self::Other { .. } => None,
+    const fn known_claims(&self, rules: ClaimRules) -> &'static [PlatformClaims] {
+        match (self, rules) {
+            (Self::GitHub, ClaimRules::Release03) => &[GITHUB],
+            (Self::GitHub, ClaimRules::Current) => &[GITHUB, GITHUB_ADDED],
+            (Self::GitLab, ClaimRules::Release03) => &[GITLAB],
+            (Self::GitLab, ClaimRules::Current) => &[GITLAB, GITLAB_ADDED],
+            (Self::Kubernetes, _) => &[KUBERNETES],
+            (Self::Other { .. }, _) => &[],
         }
     }
 
     /// The kind of its selectors, such as `github`.
     #[must_use]
     pub fn selector_kind(&self) -> &'static str {
-        self.known_claims().map_or(OTHER_KIND, |known| known.kind)
+        let known = self.known_claims(ClaimRules::Current).first();
+        known.map_or(OTHER_KIND, |known| known.kind)
     }
 
     /// Returns the claims that identify a token's owner, as pairs of selector name and claim name.
-    fn owners(&self) -> Vec<(&str, &str)> {
+    fn owners(&self, rules: ClaimRules) -> Vec<(&str, &str)> {
         match self {
             Self::Other { owner_claims, .. } => {
                 owner_claims.iter().map(|name| (&**name, &**name)).collect()
             }
-            platform => platform
-                .known_claims()
-                .map_or(Vec::new(), |known| known.owners.to_vec()),
+            platform => {
+                let tables = platform.known_claims(rules).iter();
+                tables.flat_map(|known| known.owners.to_vec()).collect()
+            }
         }
     }
 
-    fn others(&self) -> Vec<(&str, &str)> {
+    fn others(&self, rules: ClaimRules) -> Vec<(&str, &str)> {
         match self {
             Self::Other { claims, .. } => claims.iter().map(|name| (&**name, &**name)).collect(),
-            platform => platform
-                .known_claims()
-                .map_or(Vec::new(), |known| known.others.to_vec()),
+            platform => {
+                let tables = platform.known_claims(rules).iter();
+                tables.flat_map(|known| known.others.to_vec()).collect()
+            }
         }
     }
 
     /// Lists the prefixes of the owner selectors, for display.
     #[must_use]
     pub fn describe_owner_selectors(&self) -> String {
-        self.list(&self.owners())
+        self.list(&self.owners(ClaimRules::Current))
     }
 
     fn list(&self, claims: &[(&str, &str)]) -> String {
@@ -267,7 +297,8 @@ impl TokenPlatform {
     #[must_use]
     pub fn selectors(&self, token: &IdToken) -> Selectors {
         let kind = self.selector_kind();
-        let claims = [self.owners(), self.others()].concat();
+        let rules = ClaimRules::Current;
+        let claims = [self.owners(rules), self.others(rules)].concat();
         let of_claim = |(name, claim): (&str, &str)| {
             let values = token
                 .claim_values_as_strings(claim)
@@ -285,8 +316,12 @@ impl TokenPlatform {
     ///
     /// # Errors
     /// If a selector is unknown, or none identifies the owner.
-    pub fn check_entry(&self, selectors: &Selectors) -> Result<(), TokenEntryError> {
-        let (owners, others) = (self.owners(), self.others());
+    pub fn check_entry(
+        &self,
+        selectors: &Selectors,
+        rules: ClaimRules,
+    ) -> Result<(), TokenEntryError> {
+        let (owners, others) = (self.owners(rules), self.others(rules));
         let is_of = |selector: &Selector, claims: &[(&str, &str)]| {
             let kind = self.selector_kind();
             let names = |(name, _): &(&str, &str)| {
@@ -306,32 +341,88 @@ impl TokenPlatform {
         match selectors.iter().any(|one| is_of(one, &owners)) {
             true => Ok(()),
             false => Err(TokenEntryError::MissingOwnerSelector {
-                owner_selectors: self.describe_owner_selectors(),
+                owner_selectors: self.list(&owners),
             }),
         }
     }
 
     /// Returns true if a token with `token_selectors` matches an entry with `entry_selectors`.
     #[must_use]
-    pub fn admits(&self, entry_selectors: &Selectors, token_selectors: &Selectors) -> bool {
-        let has_all =
-            self.check_entry(entry_selectors).is_ok() && entry_selectors.is_subset(token_selectors);
-        has_all
-            && token_selectors
-                .iter()
-                .all(|one| !self.requires_explicit_match(one) || entry_selectors.contains(one))
+    pub fn admits(
+        &self,
+        entry_selectors: &Selectors,
+        token_selectors: &Selectors,
+        rules: ClaimRules,
+    ) -> bool {
+        let is_selected = |one: &Selector| {
+            !self.requires_explicit_match(one, rules) || entry_selectors.contains(one)
+        };
+        let mistakes_tag_for_branch = rules == ClaimRules::Current
+            && self.is_tag_with_bare_name(token_selectors)
+            && has_claim(entry_selectors, "ref")
+            && !has_claim(entry_selectors, "ref_type")
+            && !has_claim(entry_selectors, "ref_path");
+        self.check_entry(entry_selectors, rules).is_ok()
+            && entry_selectors.is_subset(token_selectors)
+            && token_selectors.iter().all(is_selected)
+            && !mistakes_tag_for_branch
+    }
+
+    /// Returns true if the token is for a tag that its `ref` claim does not distinguish from a branch. GitLab protects
+    /// tags and branches separately, so a user who cannot push to `main` may be able to create a tag of that name.
+    #[must_use]
+    pub fn is_tag_with_bare_name(&self, token_selectors: &Selectors) -> bool {
+        let is_tag = |one: &Selector| claim_value(one, "ref_type") == Some("tag");
+        *self == Self::GitLab && token_selectors.iter().any(is_tag)
     }
 
     /// Returns true if the selector denotes an event that outsiders can trigger, such as a pull request.
     #[must_use]
-    pub fn requires_explicit_match(&self, selector: &Selector) -> bool {
-        let Some((claim, values)) = self.known_claims().and_then(|known| known.named) else {
-            return false;
-        };
-        let value = selector.value().strip_prefix(claim);
-        let value = value.and_then(|rest| rest.strip_prefix(':'));
-        value.is_some_and(|value| values.iter().any(|begins| value.starts_with(begins)))
+    pub fn requires_explicit_match(&self, selector: &Selector, rules: ClaimRules) -> bool {
+        let tables = self.known_claims(rules).iter();
+        let mut events = tables.filter_map(|known| known.named);
+        events.any(|(claim, prefixes)| {
+            let value = claim_value(selector, claim);
+            value.is_some_and(|value| prefixes.iter().any(|prefix| value.starts_with(prefix)))
+        })
     }
+}
+
+fn claim_value<'a>(selector: &'a Selector, claim: &str) -> Option<&'a str> {
+    selector.value().strip_prefix(claim)?.strip_prefix(':')
+}
+
+fn has_claim(selectors: &Selectors, claim: &str) -> bool {
+    selectors
+        .iter()
+        .any(|one| claim_value(one, claim).is_some())
+}
+
+/// Explains why the tokens of GitHub or GitLab are not expected to have this selector, and suggests a correction.
+#[must_use]
+pub fn describe_unlikely_selector(selector: &str) -> Option<String> {
+    let (kind, rest) = selector.split_once(':')?;
+    let (claim, value) = rest.split_once(':')?;
+    let is_full_ref = value.starts_with("refs/");
+    let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
+    let why = match (kind, claim) {
+        ("gitlab", "ref")
+            if value.starts_with("refs/heads/") || value.starts_with("refs/tags/") =>
+        {
+            format!("GitLab's `ref` is the bare name; did you mean gitlab:ref_path:{value}?")
+        }
+        ("github", "ref") | ("gitlab", "ref_path") if !is_full_ref => {
+            format!("the claim is a full ref; did you mean {kind}:{claim}:refs/heads/{value}?")
+        }
+        ("github" | "gitlab", _) if claim.ends_with("_id") && !is_number => {
+            "the claim is a numeric ID, not a name".to_owned()
+        }
+        ("github" | "gitlab", _) if value.contains('*') && claim.contains("ref") => {
+            "selectors have no wildcards; create an entry for each value".to_owned()
+        }
+        _ => return None,
+    };
+    Some(format!("no job is expected to match {selector}: {why}"))
 }
 
 impl TokenIssuer {
@@ -397,6 +488,7 @@ mod tests {
     use mintmark_identity::clock::Timestamp;
     use serde_json::{Value, json};
 
+    use super::ClaimRules::{Current, Release03};
     use super::*;
     use crate::id_token::ProviderKeys;
     use crate::testing::TokenSigner;
@@ -452,8 +544,13 @@ mod tests {
             ),
             (other(&["sub"], &["team"]), "jwt:sub:a", "jwt:team:b"),
         ] {
-            assert_eq!(platform.check_entry(&selectors(&[good, unbound])), Ok(()));
-            let refused = platform.check_entry(&selectors(&[unbound])).unwrap_err();
+            assert_eq!(
+                platform.check_entry(&selectors(&[good, unbound]), Current),
+                Ok(())
+            );
+            let refused = platform
+                .check_entry(&selectors(&[unbound]), Current)
+                .unwrap_err();
             assert!(
                 matches!(refused, TokenEntryError::MissingOwnerSelector { .. }),
                 "{unbound}"
@@ -466,8 +563,8 @@ mod tests {
             "gitlab:project_id:7",
             "unix:uid:0",
         ] {
-            let refused =
-                TokenPlatform::GitHub.check_entry(&selectors(&["github:repository_id:7", unknown]));
+            let refused = TokenPlatform::GitHub
+                .check_entry(&selectors(&["github:repository_id:7", unknown]), Current);
             assert!(
                 matches!(refused, Err(TokenEntryError::UnknownSelector { .. })),
                 "{unknown}"
@@ -492,22 +589,24 @@ mod tests {
             token("push"),
             selectors(&["github:repository_id:7", "github:event_name:push"])
         );
-        assert!(platform.admits(&plain, &token("push")));
-        assert!(!platform.admits(&naming, &token("push")));
-        assert!(platform.admits(&naming, &token("pull_request")));
+        assert!(platform.admits(&plain, &token("push"), Current));
+        assert!(!platform.admits(&naming, &token("push"), Current));
+        assert!(platform.admits(&naming, &token("pull_request"), Current));
         for event in ["pull_request", "pull_request_target", "pull_request_review"] {
-            assert!(!platform.admits(&plain, &token(event)), "{event}");
+            assert!(!platform.admits(&plain, &token(event), Current), "{event}");
         }
         let gitlab = TokenPlatform::GitLab;
         let merge = json!({ "project_id": "7", "pipeline_source": "merge_request_event" });
         assert!(!gitlab.admits(
             &selectors(&["gitlab:project_id:7"]),
-            &token_selectors(&gitlab, merge)
+            &token_selectors(&gitlab, merge),
+            Current
         ));
         // An entry that was stored before these rules existed.
         assert!(!platform.admits(
             &selectors(&["github:ref:main"]),
-            &selectors(&["github:ref:main"])
+            &selectors(&["github:ref:main"]),
+            Current
         ));
     }
 
@@ -534,13 +633,100 @@ mod tests {
             "watch",
             "workflow_run",
         ] {
-            assert!(!platform.admits(&plain, &token(event)), "{event}");
+            assert!(!platform.admits(&plain, &token(event), Current), "{event}");
             let named = format!("github:event_name:{event}");
             let naming = selectors(&[repository, branch, named.as_str()]);
-            assert!(platform.admits(&naming, &token(event)), "{event}");
+            assert!(platform.admits(&naming, &token(event), Current), "{event}");
         }
         for event in ["push", "release", "schedule", "workflow_dispatch"] {
-            assert!(platform.admits(&plain, &token(event)), "{event}");
+            assert!(platform.admits(&plain, &token(event), Current), "{event}");
+        }
+    }
+
+    fn gitlab_token(ref_type: &str, source: &str) -> Selectors {
+        let directory = if ref_type == "tag" { "tags" } else { "heads" };
+        let claims = json!({
+            "project_id": "7", "job_project_id": "7", "ref": "main", "ref_type": ref_type,
+            "ref_path": format!("refs/{directory}/main"), "pipeline_source": source,
+        });
+        token_selectors(&TokenPlatform::GitLab, claims)
+    }
+
+    #[test]
+    fn a_gitlab_tag_does_not_match_an_entry_for_the_branch_of_that_name() {
+        let (branch, tag) = (gitlab_token("branch", "push"), gitlab_token("tag", "push"));
+        for (more, expected) in [
+            (&[][..], [true, true]),
+            (&["gitlab:ref:main"], [true, false]),
+            (
+                &["gitlab:ref:main", "gitlab:ref_type:branch"],
+                [true, false],
+            ),
+            (&["gitlab:ref:main", "gitlab:ref_type:tag"], [false, true]),
+            (&["gitlab:ref_path:refs/heads/main"], [true, false]),
+            (&["gitlab:ref_path:refs/tags/main"], [false, true]),
+            (
+                &["gitlab:ref:main", "gitlab:ref_path:refs/tags/main"],
+                [false, true],
+            ),
+        ] {
+            let entry = selectors(&[&["gitlab:project_id:7"][..], more].concat());
+            let admits = |token| TokenPlatform::GitLab.admits(&entry, token, Current);
+            assert_eq!([&branch, &tag].map(admits), expected, "{more:?}");
+        }
+    }
+
+    #[test]
+    fn a_child_pipeline_matches_only_entries_that_select_it() {
+        let (gitlab, child) = (
+            TokenPlatform::GitLab,
+            gitlab_token("branch", "parent_pipeline"),
+        );
+        let plain = selectors(&["gitlab:project_id:7"]);
+        assert!(!gitlab.admits(&plain, &child, Current));
+        assert!(gitlab.admits(&plain, &child, Release03));
+        let explicit = [
+            "gitlab:job_project_id:7",
+            "gitlab:pipeline_source:parent_pipeline",
+        ];
+        assert!(gitlab.admits(&selectors(&explicit), &child, Current));
+    }
+
+    #[test]
+    fn an_enterprise_is_identified_by_its_id_and_not_by_its_name() {
+        let github = TokenPlatform::GitHub;
+        let token = token_selectors(
+            &github,
+            json!({ "enterprise_id": "2", "enterprise": "acme" }),
+        );
+        let by_id = selectors(&["github:enterprise_id:2"]);
+        assert!(github.admits(&by_id, &token, Current));
+        assert!(!github.admits(&by_id, &token, Release03));
+        assert!(!github.admits(&selectors(&["github:enterprise:acme"]), &token, Current));
+    }
+
+    #[test]
+    fn selectors_that_platforms_do_not_send_are_flagged() {
+        for (selector, advice) in [
+            (
+                "gitlab:ref:refs/heads/main",
+                "gitlab:ref_path:refs/heads/main?",
+            ),
+            ("gitlab:ref_path:main", "gitlab:ref_path:refs/heads/main?"),
+            ("github:ref:main", "github:ref:refs/heads/main?"),
+            ("github:repository_id:acme/web", "numeric ID"),
+            ("github:ref:refs/tags/v*", "no wildcards"),
+        ] {
+            let why = describe_unlikely_selector(selector).unwrap();
+            assert!(why.contains(advice), "{why}");
+        }
+        for good in [
+            "gitlab:ref:main",
+            "github:ref:refs/tags/v1",
+            "gitlab:project_id:7",
+            "jwt:org_id:a",
+        ] {
+            assert_eq!(describe_unlikely_selector(good), None);
         }
     }
 

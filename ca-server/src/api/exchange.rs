@@ -12,7 +12,7 @@ use mintmark_attestation::program_token::{
     ProgramTokenError, ProgramTokenEvidence, ProgramTokenVerifier,
 };
 use mintmark_governance::id_token::ProviderKeys;
-use mintmark_governance::token_issuer::{TokenIssuer, TokenPlatform};
+use mintmark_governance::token_issuer::{ClaimRules, TokenIssuer, TokenPlatform};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::Selectors;
@@ -34,7 +34,7 @@ use crate::request::error::ApiError;
 use crate::request::{RequestGuard, parse_idempotency_key};
 
 /// Maximum selectors quoted in a rejection, to help an operator write the entry.
-const SELECTORS_IN_ERROR_MAX: usize = 16;
+const SELECTORS_IN_ERROR_MAX: usize = 24;
 /// Maximum JWT-SVIDs per exchange.
 const AUDIENCES_MAX: usize = 16;
 
@@ -318,12 +318,21 @@ fn without_entry(issuer: &TokenIssuer, shown: &Selectors, spiffe_id: &str) -> St
         id => format!("no entry below {} gives {id} for this token", issuer.name),
     };
     detail.push_str(&format!(". It showed {texts}"));
+    let more = shown.iter().skip(SELECTORS_IN_ERROR_MAX).count();
+    if more > 0 {
+        detail.push_str(&format!(" and {more} more"));
+    }
+    if platform.is_tag_with_bare_name(shown) {
+        detail.push_str(
+            ". The job runs for a tag, which gitlab:ref matches only together with gitlab:ref_type:tag",
+        );
+    }
     if let Some(event) = shown
         .iter()
-        .find(|one| platform.requires_explicit_match(one))
+        .find(|one| platform.requires_explicit_match(one, ClaimRules::Current))
     {
         detail.push_str(&format!(
-            ". Anybody may have caused it, so the entry has to have the selector {event}"
+            ". An outsider may have triggered the job, so the entry must have the selector {event}"
         ));
     }
     detail

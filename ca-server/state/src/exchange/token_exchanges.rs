@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_governance::id_token::ID_TOKEN_LEEWAY;
-use mintmark_governance::token_issuer::{TokenEntryError, TokenIssuer};
+use mintmark_governance::token_issuer::{ClaimRules, TokenEntryError, TokenIssuer};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::selector::{Selector, Selectors};
@@ -25,7 +25,7 @@ use mintmark_proto::mintmark::state::v1::Provider;
 
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject, parse_sha256};
-use crate::core::format::FORMAT_RELEASE_0_3;
+use crate::core::format::{FORMAT_CI_CLAIMS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
 /// Maximum number of token issuers per cluster.
@@ -193,7 +193,9 @@ impl State {
             return Ok(());
         };
         let issuer = self.require_token_issuer(name)?;
-        let checked = issuer.platform.check_entry(&entry.selectors);
+        let checked = issuer
+            .platform
+            .check_entry(&entry.selectors, self.claim_rules());
         checked.map_err(|error| match error {
             TokenEntryError::MissingOwnerSelector { owner_selectors } => {
                 CommandRefusal::unbound_entry(name, owner_selectors)
@@ -204,6 +206,13 @@ impl State {
             } => CommandRefusal::foreign_selector(selector, known_selectors),
             other => CommandRefusal::invalid(other.to_string()),
         })
+    }
+
+    fn claim_rules(&self) -> ClaimRules {
+        match self.format_version() >= FORMAT_CI_CLAIMS {
+            true => ClaimRules::Current,
+            false => ClaimRules::Release03,
+        }
     }
 
     fn require_token_issuer(&self, name: &str) -> Decision<&TokenIssuer> {
@@ -256,7 +265,11 @@ impl State {
         self.check_witness_quorum_for_entry(now, &entry.id)?;
         let shown = parse_shown(&body.selectors)?;
         let is_below = entry.parent_id.token_issuer() == Some(&*issuer.name);
-        if !is_below || !issuer.platform.admits(&entry.selectors, &shown) {
+        if !is_below
+            || !issuer
+                .platform
+                .admits(&entry.selectors, &shown, self.claim_rules())
+        {
             return Err(CommandRefusal::token_without_entry(&issuer.name));
         }
         Ok(Some(SpentToken {
@@ -380,6 +393,8 @@ impl State {
     }
 
     /// Returns the entries that match a token from this issuer with these selectors.
+    ///
+    /// This is not part of `apply()`, so the current rules hold in every format.
     #[must_use]
     pub fn entries_for_token(
         &self,
@@ -394,8 +409,11 @@ impl State {
             .iter()
             .flat_map(|one| self.entries.with_selector(one));
         let entries = entries.filter(is_below);
-        let entries =
-            entries.filter(|entry| issuer.platform.admits(&entry.selectors, token_selectors));
+        let entries = entries.filter(|entry| {
+            issuer
+                .platform
+                .admits(&entry.selectors, token_selectors, ClaimRules::Current)
+        });
         let by_id: BTreeMap<_, _> = entries.map(|entry| (&entry.id, entry)).collect();
         by_id.into_values().collect()
     }

@@ -5,11 +5,11 @@ use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::intent::{Kind, Subject, TokenSubject};
 use mintmark_proto::mintmark::raft::v1::{
     BeginEpoch, ChangeSettings, CommandResult, ExchangeToken, Intent, ItemResult, PutTokenIssuer,
-    Refusal, RemoveTokenIssuer, UpdateEntries, update_entries::Update,
+    RaiseFormat, Refusal, RemoveTokenIssuer, UpdateEntries, update_entries::Update,
 };
 use mintmark_proto::mintmark::state::v1::{Entry, LogKey, Provider, Role, Settings};
-use mintmark_state::State;
 use mintmark_state::testing::*;
+use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3, State};
 use mintmark_tlog::note::NoteSigner;
 
 const PARENT: &str = "/spire/issuer/github";
@@ -409,4 +409,50 @@ fn before_format_5_there_are_no_issuers() {
     // An entry with such a parent was like any other.
     let unbound = entry("old", PARENT, "/old", &["unix:uid:0"]);
     assert_eq!(cluster.create(unbound).refusal(), Refusal::Unspecified);
+}
+
+#[test]
+fn apply_keeps_the_gitlab_rules_of_release_0_3_until_the_format_is_raised() {
+    let parent = "/spire/issuer/gitlab";
+    for (format, is_current) in [(FORMAT_RELEASE_0_3, false), (FORMAT_NEWEST, true)] {
+        let mut cluster = TestCluster::with_authorities();
+        cluster.accept(server_actor(1), Body::RaiseFormat(RaiseFormat { format }));
+        let gitlab = TokenIssuer {
+            name: "gitlab".into(),
+            platform: TokenPlatform::Gitlab.into(),
+            ..github()
+        };
+        cluster.accept(local_actor(), put(gitlab, false));
+        let branch = ["gitlab:project_id:7", "gitlab:ref:main"];
+        let created = cluster.create(entry("deploy", parent, "/ci/deploy", &branch));
+        assert_eq!(created.refusal(), Refusal::Unspecified);
+        let added = ["gitlab:job_project_id:7", "gitlab:ref_path:refs/heads/main"];
+        let created = cluster.create(entry("new", parent, "/ci/new", &added));
+        assert_eq!(created.refusal() == Refusal::Unspecified, is_current);
+        for (claim, is_allowed) in [
+            ("gitlab:ref_type:branch", true),
+            ("gitlab:ref_type:tag", false),
+            ("gitlab:pipeline_source:parent_pipeline", false),
+        ] {
+            let shown = [branch[0], branch[1], claim];
+            // A server of this release never proposes the exchange, whatever the format.
+            let issuer = cluster.state.token_issuers().next().unwrap();
+            let selectors = shown.iter().map(|text| text.parse().unwrap()).collect();
+            let found = cluster
+                .state
+                .entries_for_token(issuer, &selectors, cluster.timestamp());
+            assert_eq!(found.len(), usize::from(is_allowed), "{claim}");
+            let body = ExchangeToken {
+                issuer: "gitlab".into(),
+                selectors: shown.map(str::to_owned).into(),
+                ..exchange(&cluster, claim)
+            };
+            let is_accepted = apply(&mut cluster, body).refusal() == Refusal::Unspecified;
+            assert_eq!(
+                is_accepted,
+                is_allowed || !is_current,
+                "{claim} in format {format}"
+            );
+        }
+    }
 }
