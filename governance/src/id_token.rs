@@ -20,6 +20,8 @@ pub const ID_TOKEN_BYTES_MAX: usize = 64 << 10;
 pub const ID_TOKEN_LEEWAY: Duration = Duration::from_secs(60);
 /// Maximum number of keys kept per provider.
 const KEYS_MAX: usize = 64;
+/// Maximum number of skipped keys that are described individually.
+const SKIPPED_MAX: usize = 8;
 
 /// Returns the `nonce` claim that binds a token to this key, so that a stolen token is useless on its own.
 #[must_use]
@@ -40,7 +42,10 @@ pub fn claimed_issuer(token: &str) -> Option<String> {
 
 /// A provider's signing keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ProviderKeys(Vec<ProviderKey>);
+pub struct ProviderKeys {
+    keys: Vec<ProviderKey>,
+    skipped: Vec<String>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ProviderKey {
@@ -60,6 +65,9 @@ pub enum ProviderKeysError {
     /// No key can verify a signature.
     #[error("no key for signatures in the JWK Set")]
     Empty,
+    /// Every signing key was skipped.
+    #[error("no usable key for signatures in the JWK Set: {}", .0.join("; "))]
+    Unusable(Vec<String>),
 }
 
 impl ProviderKeys {
@@ -70,43 +78,68 @@ impl ProviderKeys {
     pub fn parse(document: &[u8]) -> Result<Self, ProviderKeysError> {
         let malformed = |error: JsonError| ProviderKeysError::Malformed(Box::new(error));
         let document = JsonObject::parse(document).map_err(malformed)?;
-        let Some(JsonNode::Array(keys)) = document.get("keys") else {
+        let Some(JsonNode::Array(nodes)) = document.get("keys") else {
             return Err(ProviderKeysError::Empty);
         };
-        let keys: Vec<_> = keys.iter().filter_map(ProviderKey::read).collect();
-        if keys.is_empty() {
-            return Err(ProviderKeysError::Empty);
+        let (mut keys, mut skipped) = (Vec::new(), Vec::new());
+        for (index, node) in nodes.iter().enumerate() {
+            match ProviderKey::read(node) {
+                Ok(None) => {}
+                Ok(Some(key)) if keys.len() < KEYS_MAX => keys.push(key),
+                Ok(Some(_)) => {
+                    skipped.push(format!("keys[{index}]: only {KEYS_MAX} keys are used"))
+                }
+                Err(why) => skipped.push(format!("keys[{index}]: {why}")),
+            }
         }
-        Ok(Self(keys.into_iter().take(KEYS_MAX).collect()))
+        let more = skipped.len().saturating_sub(SKIPPED_MAX);
+        skipped.truncate(SKIPPED_MAX);
+        skipped.extend((more > 0).then(|| format!("and {more} more")));
+        match (keys.is_empty(), skipped.is_empty()) {
+            (true, true) => Err(ProviderKeysError::Empty),
+            (true, false) => Err(ProviderKeysError::Unusable(skipped)),
+            (false, _) => Ok(Self { keys, skipped }),
+        }
+    }
+
+    /// Describes the signing keys that were skipped. Tokens signed with them are rejected.
+    #[must_use]
+    pub fn skipped(&self) -> &[String] {
+        &self.skipped
     }
 
     /// Returns the keys that match the header's key ID and algorithm.
     fn candidates(&self, header: &Header) -> impl Iterator<Item = &ProviderKey> {
         let is_named = |key: &ProviderKey| header.kid.is_none() || key.kid == header.kid;
         let is_for = |only| only == header.algorithm;
-        let keys = self.0.iter();
+        let keys = self.keys.iter();
         keys.filter(move |key| is_named(key) && key.algorithm.is_none_or(is_for))
     }
 }
 
 impl ProviderKey {
-    fn read(node: &JsonNode) -> Option<Self> {
+    /// Returns `None` for a key that is not meant for signatures, and the reason if a key is unusable.
+    fn read(node: &JsonNode) -> Result<Option<Self>, String> {
         let JsonNode::Object(object) = node else {
-            return None;
+            return Err("not a JSON object".to_owned());
         };
-        let is_for_signatures = matches!(object.text("use"), None | Some("sig"));
-        if object.duplicate_member_name().is_some() || !is_for_signatures {
-            return None;
+        if object.duplicate_member_name().is_some() {
+            return Err("a member appears twice".to_owned());
         }
-        let algorithm = match object.text("alg") {
-            None => None,
-            Some(name) => Some(JwsAlgorithm::from_name(name)?),
-        };
-        Some(Self {
+        if !matches!(object.text("use"), None | Some("sig")) {
+            return Ok(None);
+        }
+        let algorithm = object.text("alg").map(|name| {
+            let unsupported = || format!("unsupported algorithm {:?}", shown(name));
+            JwsAlgorithm::from_name(name).ok_or_else(unsupported)
+        });
+        let algorithm = algorithm.transpose()?;
+        let spki = Jwk::from_object(object).and_then(|key| key.to_spki());
+        Ok(Some(Self {
             kid: object.text("kid").map(str::to_owned),
             algorithm,
-            spki: Jwk::from_object(object).ok()?.to_spki().ok()?,
-        })
+            spki: spki.map_err(|error| error.to_string())?,
+        }))
     }
 }
 

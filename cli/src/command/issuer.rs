@@ -10,6 +10,7 @@ use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_governance::id_token::ProviderKeys;
 use mintmark_governance::token_issuer::TokenIssuer;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
@@ -31,6 +32,7 @@ An issuer alone grants no identity: create entries for its tokens. `docs/guides/
 
 Examples:
   mintmark issuer add github
+  mintmark issuer add github --url https://github.example.org/_services/token
   mintmark issuer add gitlab --url https://gitlab.example.org
   mintmark issuer add prod --platform kubernetes --url https://kubernetes.default.svc --keys jwks.json
   mintmark issuer add circle --platform other --url https://oidc.circleci.com/org/ORG \\
@@ -178,6 +180,46 @@ pub fn platform_name(issuer: &wire::TokenIssuer) -> &'static str {
     }
 }
 
+/// Lists reasons why tokens of this issuer may be rejected.
+pub fn issuer_warnings(issuer: &wire::TokenIssuer) -> Vec<String> {
+    let (name, url) = (&issuer.name, &issuer.url);
+    let mut warnings = Vec::new();
+    if let Some(expected) = expected_url(issuer).filter(|expected| expected != url) {
+        warnings.push(format!(
+            "issuer {name}: the URL must equal the `iss` claim of the tokens, which is probably {expected}, not {url}"
+        ));
+    }
+    let keys = ProviderKeys::parse(&issuer.keys).unwrap_or_default();
+    if !keys.skipped().is_empty() {
+        let skipped = keys.skipped().join("; ");
+        warnings.push(format!(
+            "issuer {name}: tokens signed with these keys are rejected: {skipped}"
+        ));
+    }
+    warnings
+}
+
+/// Returns the issuer that GitHub or GitLab documents for the host of this URL.
+fn expected_url(issuer: &wire::TokenIssuer) -> Option<String> {
+    let url = issuer
+        .url
+        .trim_end_matches("/.well-known/openid-configuration");
+    let url = url.trim_end_matches('/');
+    let rest = url.strip_prefix("https://")?;
+    let host = rest.split('/').next()?;
+    match issuer.platform() {
+        wire::TokenPlatform::Gitlab => Some(url.to_owned()),
+        wire::TokenPlatform::Github => Some(match host {
+            "github.com" | "api.github.com" => GITHUB.to_owned(),
+            // An enterprise can append its slug.
+            _ if host.starts_with("token.actions.") => url.to_owned(),
+            _ if host.ends_with(".ghe.com") => format!("https://token.actions.{host}"),
+            _ => format!("https://{host}/_services/token"),
+        }),
+        _ => None,
+    }
+}
+
 fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
     let known = TokenIssuer::try_from(issuer).map(|one| one.platform.describe_owner_selectors());
     let selectors = known.unwrap_or_default();
@@ -192,6 +234,7 @@ fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
         "keys": if issuer.keys.is_empty() { "published" } else { "given" } => wide("KEYS");
         "parent_id": parent_id => wide("PARENT ID");
         "owner_selectors": selectors;
+        "warnings": issuer_warnings(issuer) => omit_empty;
         _: next => label("next");
     }
 }
@@ -212,6 +255,9 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
                     "Most issuers begin with https://. Compare the URL with the claim `iss` of a token.",
                 );
             }
+            for warning in issuer_warnings(&issuer) {
+                print_note(&format!("warning: {warning}"));
+            }
             context
                 .output
                 .print_record(&describe(&issuer, &put.parent_id))
@@ -230,6 +276,53 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
             context
                 .output
                 .print_record(&record! { "removed": name => label("removed") })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_that_the_platform_does_not_use_as_its_issuer_is_flagged() {
+        use wire::TokenPlatform::{Github, Gitlab};
+        let server = "https://git.example.org/_services/token";
+        let slug = format!("{GITHUB}/acme");
+        for (platform, wrong, right) in [
+            (Github, "https://github.com", GITHUB),
+            (Github, "https://git.example.org", server),
+            (
+                Github,
+                "https://acme.ghe.com",
+                "https://token.actions.acme.ghe.com",
+            ),
+            (Github, &*format!("{slug}/"), &*slug),
+            (
+                Gitlab,
+                "https://example.org/gitlab/",
+                "https://example.org/gitlab",
+            ),
+            (
+                Gitlab,
+                "https://gitlab.com/.well-known/openid-configuration",
+                GITLAB,
+            ),
+        ] {
+            let warnings = |url: &str| {
+                issuer_warnings(&wire::TokenIssuer {
+                    platform: platform.into(),
+                    url: url.to_owned(),
+                    ..wire::TokenIssuer::default()
+                })
+            };
+            assert!(
+                warnings(wrong)
+                    .concat()
+                    .contains(&format!("probably {right},")),
+                "{wrong}"
+            );
+            assert_eq!(warnings(right), [""; 0]);
         }
     }
 }

@@ -273,6 +273,8 @@ fn only_keys_for_signatures_are_taken() {
     ];
     set["keys"] = unusable.as_slice().into();
     let parsed = ProviderKeys::parse(set.to_string().as_bytes());
+    assert!(matches!(parsed, Err(ProviderKeysError::Unusable(_))));
+    let parsed = ProviderKeys::parse(br#"{"keys":[]}"#);
     assert!(matches!(parsed, Err(ProviderKeysError::Empty)));
     for document in ["", "[]", r#"{"keys":[],"keys":[]}"#] {
         let parsed = ProviderKeys::parse(document.as_bytes());
@@ -281,4 +283,27 @@ fn only_keys_for_signatures_are_taken() {
             "{document}"
         );
     }
+}
+
+#[test]
+fn skipped_signing_keys_are_reported() {
+    let set = TokenSigner::new("k").key_set();
+    let good = serde_json::from_slice::<Value>(&set).unwrap()["keys"][0].clone();
+    let skipped = |keys: Vec<Value>| {
+        let set = json!({ "keys": keys }).to_string();
+        ProviderKeys::parse(set.as_bytes())
+            .unwrap()
+            .skipped()
+            .to_vec()
+    };
+    let (mut encryption, mut unsupported) = (good.clone(), good.clone());
+    encryption["use"] = "enc".into();
+    unsupported["alg"] = "ES256K".into();
+    assert_eq!(
+        skipped(vec![good.clone(), encryption, unsupported]),
+        ["keys[2]: unsupported algorithm \"ES256K\""]
+    );
+    let many = skipped(vec![good; 80]);
+    assert_eq!(many[0], "keys[64]: only 64 keys are used");
+    assert_eq!(many[SKIPPED_MAX..], ["and 8 more"]);
 }
