@@ -7,8 +7,9 @@ mod relying_parties;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::oidc::GOOGLE_SUBJECT_BYTES_MAX;
+use mintmark_cli_common::oidc::role_name;
 use mintmark_cli_common::record;
+use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -17,6 +18,9 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::entry::{ListEntriesRequest, list_entries_request};
+use tonic::transport::Channel;
 
 use self::relying_parties::{OidcTrustParams, RelyingParty};
 
@@ -29,6 +33,7 @@ Before, choose an issuer and serve its documents: see docs/guides/tokens.md.
 
 Examples:
   mintmark oidc setup aws --spiffe-id spiffe://example.org/web
+  mintmark oidc setup vault --spiffe-id spiffe://example.org/web
   mintmark oidc setup kubernetes --spiffe-id spiffe://example.org/ci/deploy > authentication.yaml")]
     Setup(SetupArgs),
 }
@@ -50,7 +55,7 @@ pub struct SetupArgs {
 pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure> {
     let OidcCommand::Setup(args) = command;
     let channel = context.args.connect_server(&context.host).await?;
-    let mut client = ClusterClient::new(channel);
+    let mut client = ClusterClient::new(channel.clone());
     let asked = client.get_status(wire::GetStatusRequest {});
     let status = send_request("read the settings", asked).await?;
     let settings = status.settings.unwrap_or_default();
@@ -74,7 +79,9 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         subject: &args.spiffe_id,
         audience: &audience,
     };
-    for warning in warnings(args.service, &facts, &settings) {
+    let mut warnings = warnings(args.service, &facts, &settings);
+    warnings.extend(missing_entry_warning(&args.spiffe_id, channel).await);
+    for warning in &warnings {
         print_note(&format!("warning: {warning}"));
     }
     let text = args.service.instructions(&facts);
@@ -86,7 +93,28 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         "issuer": issuer;
         "subject": args.spiffe_id;
         "audience": audience;
+        "name": args.service.object_name(&args.spiffe_id);
         "text": text;
+        "warnings": warnings => omit_empty;
+    })
+}
+
+/// Returns a warning if no entry has this ID. A caller who may not list entries still gets the configuration.
+async fn missing_entry_warning(id: &SpiffeId, channel: Channel) -> Option<String> {
+    let request = ListEntriesRequest {
+        filter: Some(list_entries_request::Filter {
+            by_spiffe_id: Some(spiffe_id_to_wire("--spiffe-id", id.as_str()).ok()?),
+            ..list_entries_request::Filter::default()
+        }),
+        page_size: 1,
+        ..ListEntriesRequest::default()
+    };
+    let listed = EntryClient::new(channel).list_entries(request).await.ok()?;
+    listed.into_inner().entries.is_empty().then(|| {
+        format!(
+            "found no entry for {id}, and workloads need one to get its tokens: compare the ID with `mintmark entry list`, or run \
+             `mintmark entry create`"
+        )
     })
 }
 
@@ -107,10 +135,33 @@ fn warnings(
             "this service accepts RS256 only: mintmark cluster settings --jwt-key rs256".to_owned(),
         );
     }
-    let length = facts.subject.as_str().len();
-    if service == RelyingParty::Gcp && length > GOOGLE_SUBJECT_BYTES_MAX {
+    let claims = [
+        ("issuer", facts.issuer),
+        ("subject", facts.subject.as_str()),
+        ("audience", facts.audience),
+    ];
+    for ((claim, value), limit) in claims.into_iter().zip(service.claim_bytes_max()) {
+        if let Some(limit) = limit.filter(|limit| value.len() > *limit) {
+            let length = value.len();
+            warnings.push(format!("the {claim} has {length} bytes, but this service accepts at most {limit}: choose a shorter one"));
+        }
+    }
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ":/._-@+=%~".contains(c);
+    if let Some(special) = facts.audience.chars().find(|c| !is_plain(*c)) {
         warnings.push(format!(
-            "Google accepts subjects of at most {GOOGLE_SUBJECT_BYTES_MAX} bytes, and this one has {length}"
+            "the audience contains {special:?}: quote it in the output before you use it"
+        ));
+    }
+    let (name, usual) = (service.object_name(facts.subject), role_name(facts.subject));
+    if name != usual {
+        let flag = match service {
+            RelyingParty::Openbao | RelyingParty::Vault => {
+                format!(": pass --vault-role {name} to `mintmark run`")
+            }
+            _ => String::new(),
+        };
+        warnings.push(format!(
+            "this service would reject the name {usual:?}, so the output uses {name}{flag}"
         ));
     }
     warnings
@@ -132,11 +183,72 @@ mod tests {
                 subject: &SpiffeId::parse(subject).unwrap(),
                 audience: "a",
             };
-            for service in [RelyingParty::Openbao, RelyingParty::Aws] {
+            for service in [
+                RelyingParty::Openbao,
+                RelyingParty::Vault,
+                RelyingParty::Aws,
+            ] {
                 let text = service.instructions(&facts);
                 assert!(text.contains(role), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn names_stay_within_the_limits_of_each_service_and_stay_distinct() {
+        let name = |service: RelyingParty, path: &str| {
+            let id = SpiffeId::parse(&format!("spiffe://example.org/{path}")).unwrap();
+            service.object_name(&id)
+        };
+        let longest = "a".repeat(64);
+        assert_eq!(name(RelyingParty::Aws, &longest), longest);
+        let [one, other] =
+            ["b", "c"].map(|end| name(RelyingParty::Aws, &format!("{longest}{end}")));
+        assert!(one.len() == 64 && other.len() == 64 && one != other);
+        for path in ["db", "host/web.example.org", "_web", "_", &"a".repeat(121)] {
+            let name = name(RelyingParty::Azure, path);
+            assert!(
+                (3..=120).contains(&name.len()) && !name.contains('.'),
+                "{name}"
+            );
+            assert!(
+                name.starts_with(|c: char| c.is_ascii_alphanumeric()),
+                "{name}"
+            );
+        }
+        assert_ne!(
+            name(RelyingParty::Azure, "a.b"),
+            name(RelyingParty::Azure, "a-b")
+        );
+        assert_eq!(
+            name(RelyingParty::Vault, "host/web.example.org"),
+            "host-web.example.org"
+        );
+        assert!(!name(RelyingParty::Vault, "web-").ends_with('-'));
+    }
+
+    #[test]
+    fn each_service_gets_the_commands_of_its_own_cli() {
+        let facts = OidcTrustParams {
+            issuer: "https://id.example.org",
+            subject: &SpiffeId::parse("spiffe://example.org/web").unwrap(),
+            audience: "a",
+        };
+        let vault = RelyingParty::Vault.instructions(&facts);
+        assert!(
+            vault.contains("\nvault auth enable") && !vault.contains("bao"),
+            "{vault}"
+        );
+        assert!(
+            RelyingParty::Openbao
+                .instructions(&facts)
+                .contains("\nbao auth enable")
+        );
+        let azure = RelyingParty::Azure.instructions(&facts);
+        assert!(
+            azure.contains("az identity federated-credential create")
+                && azure.contains("az ad app")
+        );
     }
 
     #[test]
@@ -149,7 +261,11 @@ mod tests {
         };
         let settings = Settings::default();
         let count = |service| warnings(service, &facts, &settings).len();
-        assert_eq!(count(RelyingParty::Aws), 1);
+        assert_eq!(
+            count(RelyingParty::Aws),
+            2,
+            "the port, and the shortened name"
+        );
         assert_eq!(count(RelyingParty::Azure), 2);
         assert_eq!(count(RelyingParty::Gcp), 2);
         let good = OidcTrustParams {

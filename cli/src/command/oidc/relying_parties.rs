@@ -3,8 +3,19 @@
 //! The instructions contain no secrets, and trust exactly one identity and one audience.
 
 use clap::ValueEnum;
-use mintmark_cli_common::oidc::role_name;
+use mintmark_cli_common::oidc::{GOOGLE_SUBJECT_BYTES_MAX, role_name};
 use mintmark_identity::spiffe_id::SpiffeId;
+use sha2::{Digest as _, Sha256};
+
+/// Maximum length of the name of an IAM role.
+const AWS_ROLE_NAME_MAX: usize = 64;
+/// Minimum and maximum length of the name of a federated credential.
+const AZURE_NAME_MIN: usize = 3;
+const AZURE_NAME_MAX: usize = 120;
+/// Maximum length of a file name or a Keycloak client ID, with room for an extension.
+const OTHER_NAME_MAX: usize = 250;
+/// Number of hexadecimal digits that keep adapted names distinct.
+const HASH_DIGITS: usize = 8;
 
 /// A service that can trust JWT-SVIDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -13,10 +24,12 @@ pub enum RelyingParty {
     Aws,
     /// Google Cloud: workload identity federation.
     Gcp,
-    /// Microsoft Entra ID: a federated credential.
+    /// Microsoft Entra ID: a federated credential of an app registration or managed identity.
     Azure,
-    /// OpenBao or Vault.
+    /// OpenBao: a JWT auth role.
     Openbao,
+    /// HashiCorp Vault: a JWT auth role.
+    Vault,
     /// Keycloak: a client without a secret.
     Keycloak,
     /// A Kubernetes API server.
@@ -37,11 +50,12 @@ pub struct OidcTrustParams<'a> {
 
 impl RelyingParty {
     #[cfg(test)]
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Aws,
         Self::Gcp,
         Self::Azure,
         Self::Openbao,
+        Self::Vault,
         Self::Keycloak,
         Self::Kubernetes,
         Self::Openai,
@@ -55,6 +69,7 @@ impl RelyingParty {
             Self::Gcp => "gcp",
             Self::Azure => "azure",
             Self::Openbao => "openbao",
+            Self::Vault => "vault",
             Self::Keycloak => "keycloak",
             Self::Kubernetes => "kubernetes",
             Self::Openai => "openai",
@@ -84,23 +99,68 @@ impl RelyingParty {
         matches!(self, Self::Azure)
     }
 
+    /// Returns the maximum length in bytes of the issuer, subject and audience, where the service documents one.
+    pub const fn claim_bytes_max(self) -> [Option<usize>; 3] {
+        match self {
+            Self::Aws => [Some(255); 3],
+            Self::Gcp => [None, Some(GOOGLE_SUBJECT_BYTES_MAX), Some(256)],
+            Self::Azure => [Some(600); 3],
+            _ => [None; 3],
+        }
+    }
+
+    /// Returns the name of the role, credential or client. If the service would reject the usual name, it is adapted,
+    /// and a hash of the SPIFFE ID keeps it distinct from those of similar IDs.
+    pub fn object_name(self, subject: &SpiffeId) -> String {
+        let name = role_name(subject);
+        let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+        let (length_max, is_well_formed) = match self {
+            Self::Aws => (AWS_ROLE_NAME_MAX, true),
+            Self::Azure => {
+                let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+                (
+                    AZURE_NAME_MAX,
+                    starts_well && name.len() >= AZURE_NAME_MIN && !name.contains('.'),
+                )
+            }
+            Self::Openbao | Self::Vault => (
+                usize::MAX,
+                name.starts_with(is_word) && name.ends_with(is_word),
+            ),
+            _ => (OTHER_NAME_MAX, true),
+        };
+        if is_well_formed && (1..=length_max).contains(&name.len()) && !name.starts_with('-') {
+            return name;
+        }
+        let mut stem = name.trim_start_matches(['-', '_', '.']).replace('.', "-");
+        stem.truncate(length_max.saturating_sub(HASH_DIGITS).saturating_sub(1));
+        let mut hash = hex::encode(Sha256::digest(subject.as_str()));
+        hash.truncate(HASH_DIGITS);
+        match stem.is_empty() {
+            true => hash,
+            false => format!("{stem}-{hash}"),
+        }
+    }
+
     /// Renders the setup instructions.
     pub fn instructions(self, params: &OidcTrustParams<'_>) -> String {
         let template = match self {
             Self::Aws => AWS,
             Self::Gcp => GCP,
             Self::Azure => AZURE,
-            Self::Openbao => OPENBAO,
+            Self::Openbao | Self::Vault => VAULT,
             Self::Keycloak => KEYCLOAK,
             Self::Kubernetes => KUBERNETES,
             Self::Openai => OPENAI,
             Self::Anthropic => ANTHROPIC,
         };
         let provider = params.issuer.split_once("://").map_or("", |(_, rest)| rest);
-        let name = role_name(params.subject);
+        let name = self.object_name(params.subject);
+        let command = if self == Self::Vault { "vault" } else { "bao" };
         let domain = params.subject.trust_domain().as_str();
         let realm = params.audience.rsplit('/').next().unwrap_or_default();
         template
+            .replace("{command}", command)
             .replace("{issuer}", params.issuer)
             .replace("{provider}", provider)
             .replace("{subject}", params.subject.as_str())
@@ -148,25 +208,31 @@ gcloud iam workload-identity-pools create-cred-config "$pool/providers/spiffe" -
 # The workload: mintmark jwt fetch --audience {audience} --write /run/{name}/token --watch
 "#;
 
-const AZURE: &str = r#"# For the app registration or managed identity with this ID. New credentials count after a few minutes.
-az ad app federated-credential create --id "$APPLICATION_ID" --parameters '{
-  "name": "{name}",
-  "issuer": "{issuer}",
-  "subject": "{subject}",
-  "audiences": ["{audience}"]
-}'
+const AZURE: &str = r#"# Set IDENTITY_NAME and RESOURCE_GROUP for a user-assigned managed identity, or APPLICATION_ID for an app registration.
+# Each can have 20 federated credentials. A new one takes a few minutes to become active.
+if [ -n "${IDENTITY_NAME-}" ]; then
+  az identity federated-credential create --identity-name "$IDENTITY_NAME" --resource-group "$RESOURCE_GROUP" \
+      --name {name} --issuer {issuer} --subject {subject} --audiences {audience}
+else
+  az ad app federated-credential create --id "$APPLICATION_ID" --parameters '{
+    "name": "{name}",
+    "issuer": "{issuer}",
+    "subject": "{subject}",
+    "audiences": ["{audience}"]
+  }'
+fi
 # The workload keeps a token in a file, which every Azure SDK reads:
 #   mintmark jwt fetch --audience {audience} --write /run/{name}/token --watch
 #   AZURE_FEDERATED_TOKEN_FILE=/run/{name}/token AZURE_CLIENT_ID=… AZURE_TENANT_ID=…
 "#;
 
-const OPENBAO: &str = r#"# Once: trust the issuer. With Vault, write `vault` for `bao`.
-bao auth enable -path=spiffe jwt
-bao write auth/spiffe/config oidc_discovery_url={issuer} bound_issuer={issuer}
+const VAULT: &str = r#"# Once: trust the issuer.
+{command} auth enable -path=spiffe jwt
+{command} write auth/spiffe/config oidc_discovery_url={issuer} bound_issuer={issuer}
 # The role, for this identity alone.
-bao write auth/spiffe/role/{name} role_type=jwt user_claim=sub \
+{command} write auth/spiffe/role/{name} role_type=jwt user_claim=sub \
     bound_subject={subject} bound_audiences={audience} token_policies=default
-# The workload logs in: bao write auth/spiffe/login role={name} jwt=@/run/{name}/token
+# The workload logs in: {command} write auth/spiffe/login role={name} jwt=@/run/{name}/token
 #   mintmark jwt fetch --audience {audience} --write /run/{name}/token --watch
 "#;
 
