@@ -30,6 +30,10 @@ const PATH: &str = "/token?api-version=2.0";
 
 /// The status and the body with which GitHub answers a request that has these lines.
 fn answer(head: &[String], signer: &TokenSigner, number: usize) -> (&'static str, String) {
+    // The token service is busy at first, which must not fail a job.
+    if number == 0 {
+        return ("503 Service Unavailable", String::new());
+    }
     if !head.contains(&format!("authorization: Bearer {BEARER}")) {
         return ("401 Unauthorized", String::new());
     }
@@ -154,4 +158,22 @@ fn the_files_of_a_github_job_are_renewed_while_its_command_runs() {
     }
     drop(job.stdin.take());
     assert!(job.wait().unwrap().success());
+}
+
+#[test]
+fn oidc_setup_warns_about_an_id_that_has_no_entry() {
+    let test = GithubJobTest::new();
+    test.dev.json(&[
+        "cluster",
+        "settings",
+        "--jwt-issuer",
+        "https://id.example.org",
+    ]);
+    let setup = |id| {
+        test.dev
+            .json(&["oidc", "setup", "vault", "--spiffe-id", id])
+    };
+    assert!(setup(DEPLOY).get("warnings").is_none());
+    let warnings = setup("spiffe://example.org/ci/deplyo")["warnings"].to_string();
+    assert!(warnings.contains("found no entry"), "{warnings}");
 }

@@ -12,7 +12,7 @@ use mintmark_runtime::disk::Disk;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
-use mintmark_runtime::http::web::WebClient;
+use mintmark_runtime::http::web::{Retries, WebClient};
 use serde::Deserialize;
 
 /// Variables with the GitHub Actions token endpoint and its credential.
@@ -24,6 +24,11 @@ const ID_TOKEN_VARIABLE: &str = "MINTMARK_ID_TOKEN";
 const MOUNTED_TOKEN_PATH: &str = "/var/run/secrets/mintmark/token";
 /// Timeout for requests to GitHub.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// A job should outlast a brief outage of the token service.
+const RETRIES: Retries = Retries {
+    attempts: 8,
+    within: Duration::from_secs(60),
+};
 const ANSWER_MAX: usize = 64 * 1024;
 
 /// Looks up an environment variable.
@@ -136,7 +141,9 @@ async fn request_github_token(
         timeout: TIMEOUT,
         response_bytes_max: ANSWER_MAX,
     };
-    let answer = web.get_with_bearer(&address, request_token).await;
+    let request = web.bearer_request(&address, request_token);
+    let request = request.map_err(|error| failed(describe_with_causes(&error)))?;
+    let answer = request.retries(RETRIES).send().await;
     let answer = answer.map_err(|error| failed(describe_with_causes(&error)))?;
     if answer.status() != StatusCode::OK {
         return Err(failed(format!("it returned {}", answer.status())));
@@ -163,7 +170,7 @@ mod tests {
             .map_err(|e| e.to_string())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_platform_that_gives_no_token_is_named() {
         let host = MemoryHost::new(Timestamp::from_unix_secs(0), 1).host();
         let refused = request_github_token("http://127.0.0.1:9/t", "w", &host).await;
