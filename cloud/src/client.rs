@@ -1,29 +1,23 @@
 //! HTTP requests to cloud APIs and metadata services.
 //!
-//! Every request is limited in time and size. Redirects are not followed, and no proxy is used.
+//! Every request is limited in time and size. Redirects are not followed, and callers retry on their own schedule
+//! within their rate limits. Metadata services are never reached through a proxy.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
 use mintmark_identity::text::decode_text;
-use mintmark_runtime::dial::DialTarget;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::BaseUrl;
-use mintmark_runtime::http::client::HttpClient;
-use mintmark_runtime::http::web::system_web_trust;
-use mintmark_runtime::tls::ClientConfigSource;
-use mintmark_runtime::tls::web::web_client_config;
+use mintmark_runtime::http::web::{Retries, WebClient};
 
 use crate::CloudError;
 
-/// Some CDNs reject requests without one, including that of Azure's intermediates.
-const USER_AGENT: &str = "mintmark";
 /// An attestation has 15 s in all, and may need credentials first.
 const API_TIMEOUT: Duration = Duration::from_secs(8);
 const API_RESPONSE_MAX: usize = 4 * 1024 * 1024;
@@ -31,6 +25,12 @@ const API_RESPONSE_MAX: usize = 4 * 1024 * 1024;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 const METADATA_RESPONSE_MAX: usize = 64 * 1024;
 const CREDENTIAL_FILE_MAX: u64 = 1024 * 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Service {
+    Api,
+    Metadata,
+}
 
 /// The base URL of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,11 +88,10 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// An HTTP client that trusts the system roots. Clones share the parsed roots.
+/// An HTTP client that trusts the system roots.
 #[derive(Clone)]
 pub struct CloudClient {
     host: Host,
-    tls: Arc<OnceLock<ClientConfigSource>>,
 }
 
 impl fmt::Debug for CloudClient {
@@ -104,10 +103,7 @@ impl fmt::Debug for CloudClient {
 impl CloudClient {
     #[must_use]
     pub fn new(host: &Host) -> Self {
-        Self {
-            host: host.clone(),
-            tls: Arc::default(),
-        }
+        Self { host: host.clone() }
     }
 
     #[must_use]
@@ -126,8 +122,7 @@ impl CloudClient {
         body: impl Into<Bytes>,
     ) -> Result<Response<Bytes>, CloudError> {
         let request = request.body(body.into());
-        self.exchange(endpoint, request, API_TIMEOUT, API_RESPONSE_MAX)
-            .await
+        self.exchange(endpoint, request, Service::Api).await
     }
 
     /// Sends a request without a body to a metadata service, with tighter limits than [`Self::send`].
@@ -140,8 +135,7 @@ impl CloudClient {
         request: http::request::Builder,
     ) -> Result<Response<Bytes>, CloudError> {
         let request = request.body(Bytes::new());
-        self.exchange(endpoint, request, METADATA_TIMEOUT, METADATA_RESPONSE_MAX)
-            .await
+        self.exchange(endpoint, request, Service::Metadata).await
     }
 
     /// Reads a token or credentials file as text, without a byte order mark or surrounding white space.
@@ -171,8 +165,7 @@ impl CloudClient {
         &self,
         endpoint: &Endpoint,
         request: Result<Request<Bytes>, http::Error>,
-        timeout: Duration,
-        response_bytes_max: usize,
+        service: Service,
     ) -> Result<Response<Bytes>, CloudError> {
         let invalid = |error: http::Error| {
             CloudError::Unavailable(format!("cannot build a request to {endpoint}: {error}"))
@@ -180,40 +173,23 @@ impl CloudClient {
         let mut request = request.map_err(invalid)?;
         let path = endpoint.path(&request.uri().to_string());
         *request.uri_mut() = http::Uri::try_from(path).map_err(|error| invalid(error.into()))?;
-        let user_agent = http::HeaderValue::from_static(USER_AGENT);
-        request
-            .headers_mut()
-            .insert(http::header::USER_AGENT, user_agent);
         if request.body().is_empty() && request.method() != http::Method::GET {
             // hyper omits the header for an empty body, and some services respond with 411.
             let length = http::header::CONTENT_LENGTH;
             request.headers_mut().insert(length, 0.into());
         }
-        let client = HttpClient {
-            network: Arc::clone(&self.host.network),
-            target: DialTarget::Tcp {
-                address: endpoint.0.host_and_port().clone(),
-                tls: endpoint.0.is_https().then(|| self.tls()).transpose()?,
-            },
+        let (timeout, response_bytes_max) = match service {
+            Service::Api => (API_TIMEOUT, API_RESPONSE_MAX),
+            Service::Metadata => (METADATA_TIMEOUT, METADATA_RESPONSE_MAX),
+        };
+        let web = WebClient {
+            host: self.host.clone(),
             timeout,
             response_bytes_max,
         };
-        let response = Box::pin(client.send(request)).await;
+        let request = web.request(&endpoint.0, request).retries(Retries::NONE);
+        let response = Box::pin(request.direct(service == Service::Metadata).send()).await;
         response.map_err(|error| CloudError::Unavailable(describe_with_causes(&error)))
-    }
-
-    fn tls(&self) -> Result<ClientConfigSource, CloudError> {
-        if let Some(tls) = self.tls.get() {
-            return Ok(Arc::clone(tls));
-        }
-        let config = web_client_config(Arc::clone(&self.host.clock), system_web_trust(&self.host));
-        let config = Arc::new(config.map_err(|error| {
-            CloudError::Unavailable(format!(
-                "this host has no usable root certificates ({error}): install the ca-certificates package"
-            ))
-        })?);
-        let source: ClientConfigSource = Arc::new(move || Arc::clone(&config));
-        Ok(Arc::clone(self.tls.get_or_init(|| source)))
     }
 }
 

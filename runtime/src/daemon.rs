@@ -103,6 +103,9 @@ impl DaemonProcess {
         let clock = Arc::clone(&host.clock);
         let log = init_logging(config.log_format(), config.log_filter(), clock)?;
         log_panics();
+        for problem in host.outbound.problems(&*host.disk) {
+            tracing::warn!(problem, "a setting for outbound connections is unusable");
+        }
         disable_dumps_and_ptrace();
         raise_open_files_limit();
         let (trigger, drain) = drain();

@@ -10,6 +10,8 @@ use mintmark_identity::entropy::{Entropy, SystemEntropy};
 
 use crate::boot_instant::OsClock;
 use crate::disk::{Disk, OsDisk};
+use crate::environment::Environment;
+use crate::http::outbound::OutboundSettings;
 use crate::network::{Network, OsNetwork};
 use crate::platform;
 use crate::task::Executor;
@@ -25,6 +27,8 @@ pub struct Host {
     pub network: Arc<dyn Network>,
     /// File access.
     pub disk: Arc<dyn Disk>,
+    /// Proxies and TLS settings for connections to third parties.
+    pub outbound: Arc<OutboundSettings>,
 }
 
 impl Host {
@@ -36,6 +40,9 @@ impl Host {
             entropy: Arc::new(SystemEntropy),
             network: Arc::new(OsNetwork),
             disk: Arc::new(OsDisk),
+            outbound: Arc::new(OutboundSettings::from_environment(
+                &Environment::from_process(),
+            )),
         }
     }
 

@@ -31,6 +31,11 @@ use crate::tls::ServerConfigSource;
 
 pub mod address;
 pub mod client;
+mod host_list;
+pub mod outbound;
+pub(crate) mod proxy;
+mod retry;
+pub mod vault;
 pub mod web;
 
 /// A router and the options for serving it.

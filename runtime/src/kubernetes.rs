@@ -24,7 +24,8 @@ use crate::dial::DialTarget;
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::http::client::{HttpClient, HttpError};
-use crate::network::Address;
+use crate::network::{Address, Network};
+use crate::tls::failure::{TrustSource, explain_tls_failure};
 use crate::tls::web::{CertificateChecks, WebTrust, web_client_config};
 
 mod exec;
@@ -262,7 +263,8 @@ impl KubernetesClient {
         body: Bytes,
     ) -> Result<T, KubernetesError> {
         let (client, request) = self.prepare(method, path, kind, body).await?;
-        let response = client.send(request).await?;
+        let response = client.send(request).await;
+        let response = response.map_err(|error| self.explained(&client, error))?;
         self.observe(response.status());
         decode(&response)
     }
@@ -284,13 +286,14 @@ impl KubernetesClient {
     ) -> Result<(HttpClient, Request<Bytes>), KubernetesError> {
         let ConnectionSettings {
             address,
-            trust,
+            mut trust,
             token,
         } = self.reach().await?;
+        trust.allows_tls12 = self.host.outbound.allows_tls12(&address);
         let config = web_client_config(Arc::clone(&self.host.clock), trust)
             .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))?;
         let client = HttpClient {
-            network: Arc::clone(&self.host.network),
+            network: self.network_towards(&address)?,
             target: DialTarget::tcp(address, Some(config)),
             timeout: TIMEOUT,
             response_bytes_max: ANSWER_MAX,
@@ -312,6 +315,38 @@ impl KubernetesClient {
             .body(body)
             .map_err(|error| KubernetesError::UnexpectedResponse(error.to_string()))?;
         Ok((client, request))
+    }
+
+    /// Applies the proxy to a kubeconfig's cluster, as `kubectl` does. The pod's own API server and the kubelet are
+    /// always reached directly.
+    fn network_towards(&self, address: &Address) -> Result<Arc<dyn Network>, KubernetesError> {
+        let direct = Arc::clone(&self.host.network);
+        let (KubernetesAccess::Kubeconfig(path)
+        | KubernetesAccess::SelfContainedKubeconfig(path)
+        | KubernetesAccess::KubeconfigWithExec(path)) = &self.access
+        else {
+            return Ok(direct);
+        };
+        let proxy = self.host.outbound.proxy_for(address, true);
+        match proxy.map_err(|error| unusable(path, error))? {
+            Some(proxy) => proxy
+                .tunnel(&self.host, TIMEOUT)
+                .map_err(|error| unusable(path, error)),
+            None => Ok(direct),
+        }
+    }
+
+    /// Adds the explanation to a failed TLS handshake.
+    fn explained(&self, client: &HttpClient, error: HttpError) -> HttpError {
+        let address = match (&client.target, &self.access) {
+            // The kubelet attestor has advice of its own.
+            (_, KubernetesAccess::Direct(_))
+            | (DialTarget::Unix(_) | DialTarget::UnixOfUser(..), _) => return error,
+            (DialTarget::Tcp { address, .. }, _) => address,
+        };
+        error.map_connect(|cause| {
+            explain_tls_failure(cause, &self.host, address, TrustSource::Configured)
+        })
     }
 
     async fn reach(&self) -> Result<ConnectionSettings, KubernetesError> {
@@ -342,7 +377,7 @@ impl KubernetesClient {
                     trust: WebTrust {
                         roots,
                         checks: direct.checks,
-                        identity: None,
+                        ..WebTrust::default()
                     },
                     token: Some(token),
                 })

@@ -23,7 +23,8 @@ pub mod unix_listener;
 
 pub use self::delivery::TcpAckTracker;
 pub use self::os::OsNetwork;
-pub use self::public::{NotPublicError, PublicNetwork, is_public_address};
+pub(crate) use self::public::PublicNetwork;
+pub use self::public::{NotPublicError, is_public_address};
 
 /// A bidirectional byte stream: a TCP or Unix connection, or a simulated one.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -101,6 +102,15 @@ pub trait Network: Send + Sync + fmt::Debug {
             return Err(NotPublicError::new(address).into());
         }
         self.connect(address).await
+    }
+
+    /// Resolves a name without connecting.
+    ///
+    /// # Errors
+    /// Fails if the name is unknown. Unsupported on simulated networks, which address hosts by name.
+    async fn resolve(&self, address: &Address) -> io::Result<Vec<IpAddr>> {
+        let _ = address;
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Like [`Self::connect`], but also returns a tracker for whether all sent data has arrived. Simulated networks do

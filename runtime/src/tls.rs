@@ -14,6 +14,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsConnector};
 
 use crate::network::BoxStream;
 
+pub mod failure;
 pub mod system_roots;
 pub mod web;
 

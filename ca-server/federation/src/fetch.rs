@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, header};
+use http::{Response, header};
 use mintmark_identity::bundle::document::{DocumentError, SkippedKey};
 use mintmark_identity::bundle::{Bundle, BundleSet};
 use mintmark_identity::federation::{
@@ -18,16 +18,14 @@ use mintmark_identity::pem;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, tls_client_config};
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_runtime::dial::DialTarget;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
-use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::web::system_web_trust;
-use mintmark_runtime::network::{Network, PublicNetwork};
-use mintmark_runtime::tls::web::web_client_config;
+use mintmark_runtime::http::web::{Retries, WebClient, WebError};
+use mintmark_runtime::tls::system_roots::load_system_roots;
 use mintmark_state::{FEDERATED_BUNDLE_BYTES_MAX, limit_skipped_keys};
 use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 
 use super::settings::FetchSettings;
@@ -57,7 +55,7 @@ pub enum FetchError {
     NoBundle(TrustDomain),
     /// The request failed, or the server could not be authenticated.
     #[error(transparent)]
-    Http(#[from] HttpError),
+    Http(#[from] WebError),
     /// The endpoint returned an unexpected HTTP status.
     #[error("{url} answers {status}, not with a bundle")]
     Status {
@@ -94,6 +92,13 @@ pub struct FetchedBundle {
     pub redirects: Vec<EndpointUrl>,
 }
 
+/// The means of authenticating an endpoint and its redirect targets.
+enum EndpointTrust {
+    /// The CAs of the `https_web` profile, if they are more than the system roots.
+    Web(Option<Vec<CertificateDer<'static>>>),
+    Spiffe(Arc<ClientConfig>),
+}
+
 /// A client for bundle endpoints.
 #[derive(Debug, Clone)]
 pub struct BundleFetcher {
@@ -113,11 +118,11 @@ impl BundleFetcher {
         endpoint: &BundleEndpoint,
         endpoint_trust_bundle: Option<Arc<Bundle>>,
     ) -> Result<FetchedBundle, FetchError> {
-        let tls = Arc::new(self.tls(endpoint, endpoint_trust_bundle)?);
+        let trust = self.trust(endpoint, endpoint_trust_bundle)?;
         let mut url = endpoint.url.clone();
         let mut redirects = Vec::new();
         loop {
-            let answer = self.ask(endpoint, &url, &tls).await?;
+            let answer = self.ask(endpoint, &url, &trust).await?;
             let Some(location) = location(&answer) else {
                 let (bundle, skipped) = read_bundle(trust_domain, &url, &answer)?;
                 return Ok(FetchedBundle {
@@ -138,12 +143,11 @@ impl BundleFetcher {
         }
     }
 
-    /// Builds the TLS configuration that authenticates the endpoint and all redirect targets.
-    fn tls(
+    fn trust(
         &self,
         endpoint: &BundleEndpoint,
         endpoint_trust_bundle: Option<Arc<Bundle>>,
-    ) -> Result<ClientConfig, FetchError> {
+    ) -> Result<EndpointTrust, FetchError> {
         let clock = Arc::clone(&self.host.clock);
         let unable = |source: BoxError| FetchError::ClientSetup {
             url: endpoint.url.clone(),
@@ -151,18 +155,17 @@ impl BundleFetcher {
         };
         match &endpoint.profile {
             EndpointProfile::HttpsWeb => {
-                let mut trust = system_web_trust(&self.host);
-                if let Some(path) = &self.settings.ca {
-                    let named = |problem: String| format!("{}: {problem}", path.display());
-                    let content = self.host.disk.read(path);
-                    let content =
-                        content.map_err(|error| unable(named(error.to_string()).into()))?;
-                    let roots = pem::parse_certificates(&content);
-                    trust
-                        .roots
-                        .extend(roots.map_err(|error| unable(named(error.to_string()).into()))?);
-                }
-                web_client_config(clock, trust).map_err(|error| unable(error.into()))
+                let Some(path) = &self.settings.ca else {
+                    return Ok(EndpointTrust::Web(None));
+                };
+                let named =
+                    |problem: String| unable(format!("{}: {problem}", path.display()).into());
+                let content = self.host.disk.read(path);
+                let content = content.map_err(|error| named(error.to_string()))?;
+                let roots = pem::parse_certificates(&content);
+                let mut roots = roots.map_err(|error| named(error.to_string()))?;
+                roots.extend(load_system_roots(&self.host));
+                Ok(EndpointTrust::Web(Some(roots)))
             }
             EndpointProfile::HttpsSpiffe(id) => {
                 let endpoint_trust_bundle =
@@ -174,7 +177,9 @@ impl BundleFetcher {
                     policy: VerificationPolicy::default(),
                     authorizer: Authorizer::exactly(id.clone()),
                 };
-                tls_client_config(clock, policy).map_err(|error| unable(error.into()))
+                let config =
+                    tls_client_config(clock, policy).map_err(|error| unable(error.into()))?;
+                Ok(EndpointTrust::Spiffe(Arc::new(config)))
             }
         }
     }
@@ -183,7 +188,7 @@ impl BundleFetcher {
         &self,
         endpoint: &BundleEndpoint,
         url: &EndpointUrl,
-        tls: &Arc<ClientConfig>,
+        trust: &EndpointTrust,
     ) -> Result<Response<Bytes>, FetchError> {
         let unable = |source: BoxError| FetchError::ClientSetup {
             url: url.clone(),
@@ -193,29 +198,21 @@ impl BundleFetcher {
             .as_str()
             .parse()
             .map_err(|e| unable(BoxError::from(e)))?;
-        let tls = Arc::clone(tls);
         // Only an operator can direct a fetch into a private network; a remote server cannot.
         let is_chosen_here = url.authority() == endpoint.url.authority();
-        let network: Arc<dyn Network> =
-            match is_chosen_here && self.settings.allows_private_addresses {
-                true => Arc::clone(&self.host.network),
-                false => Arc::new(PublicNetwork(Arc::clone(&self.host.network))),
-            };
-        let client = HttpClient {
-            network,
-            target: DialTarget::Tcp {
-                address: address.host_and_port().clone(),
-                tls: Some(Arc::new(move || Arc::clone(&tls))),
-            },
+        let allows_private = is_chosen_here && self.settings.allows_private_addresses;
+        let web = WebClient {
+            host: self.host.clone(),
             timeout: TIMEOUT,
             response_bytes_max: FEDERATED_BUNDLE_BYTES_MAX,
         };
-        let mut request = Request::new(Bytes::new());
-        let path = address.path().parse();
-        *request.uri_mut() = path.map_err(|error: http::uri::InvalidUri| unable(error.into()))?;
-        let json = HeaderValue::from_static("application/json");
-        request.headers_mut().insert(header::ACCEPT, json);
-        Ok(client.send(request).await?)
+        let request = web.get_request(&address)?.public_only(!allows_private);
+        let request = match trust {
+            EndpointTrust::Web(roots) => request.roots(roots.clone()),
+            EndpointTrust::Spiffe(config) => request.tls_config(Arc::clone(config)),
+        };
+        // `refresh` retries with its own backoff.
+        Ok(request.retries(Retries::NONE).send().await?)
     }
 }
 

@@ -24,6 +24,30 @@ pub struct WebLocation<P> {
     path: P,
 }
 
+/// A scheme, host and port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub(super) address: Address,
+    pub(super) is_https: bool,
+}
+
+impl Origin {
+    /// Splits a URL into its origin and its path with the query.
+    pub(super) fn split_url(text: &str) -> Option<(Self, Uri)> {
+        let (uri, address, is_https) = read(text).ok()?;
+        let path = Uri::from(uri.path_and_query()?.clone());
+        Some((Self { address, is_https }, path))
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.is_https { "https" } else { "http" };
+        let authority = super::client::authority(&self.address, self.is_https);
+        write!(f, "{scheme}://{authority}")
+    }
+}
+
 /// A path with its query, which may contain a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathWithQuery(String);
@@ -103,6 +127,13 @@ impl FromStr for BaseUrl {
 }
 
 impl<P> WebLocation<P> {
+    pub(super) fn origin(&self) -> Origin {
+        Origin {
+            address: self.address.clone(),
+            is_https: self.is_https,
+        }
+    }
+
     /// Returns the host and port.
     #[must_use]
     pub const fn host_and_port(&self) -> &Address {

@@ -1,6 +1,7 @@
 //! An HTTP/1.1 client that uses one connection per request.
 //!
-//! A buffered response is limited in size and time. The client neither follows redirects nor retries.
+//! A buffered response is limited in size and time. This is the transport only: it has no proxy, retries or
+//! redirects, which suits local services. Requests to third parties use [`super::web`].
 
 use std::fmt;
 use std::io;
@@ -21,6 +22,9 @@ use crate::network::{Address, Network};
 mod streamed;
 
 pub use self::streamed::StreamedResponse;
+
+/// Web application firewalls commonly reject requests without a `User-Agent`.
+pub(super) const USER_AGENT: &str = concat!("mintmark/", env!("CARGO_PKG_VERSION"));
 
 /// The future that drives a connection's I/O.
 type HttpConnection = BoxFuture<'static, hyper::Result<()>>;
@@ -81,9 +85,32 @@ pub enum HttpError {
     },
 }
 
+impl HttpError {
+    /// Replaces the cause of a failure to connect.
+    pub(crate) fn map_connect(self, map: impl FnOnce(io::Error) -> io::Error) -> Self {
+        match self {
+            Self::Connect { target, source } => Self::Connect {
+                target,
+                source: map(source),
+            },
+            other => other,
+        }
+    }
+
+    /// Replaces the description of the target.
+    pub(crate) fn with_target(mut self, description: String) -> Self {
+        let (Self::Connect { target, .. }
+        | Self::ConnectionBroken { target, .. }
+        | Self::TimedOut { target, .. }
+        | Self::TooLong { target, .. }) = &mut self;
+        *target = description;
+        self
+    }
+}
+
 impl HttpClient {
-    /// Sends a request and returns the response, whatever its status. The request's URI must be just the path; `Host`
-    /// is added.
+    /// Sends a request and returns the response, whatever its status. The request's URI is the path, unless the target
+    /// is a proxy. `Host` is set, and `User-Agent` if it is missing.
     ///
     /// # Errors
     /// [`HttpError`] if no complete response is received.
@@ -100,7 +127,7 @@ impl HttpClient {
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let broken = |source: hyper::Error| self.broken(source);
         let (mut sender, mut connection) = self.connect().await?;
-        let request = self.with_host(request);
+        let request = self.with_headers(request);
         let mut answering = Box::pin(async {
             let answer = sender.send_request(request.map(Full::new)).await;
             let (head, body) = answer.map_err(broken)?.into_parts();
@@ -129,15 +156,19 @@ impl HttpClient {
         Ok((sender, Box::pin(connection)))
     }
 
-    fn with_host(&self, mut request: Request<Bytes>) -> Request<Bytes> {
-        let host = match &self.target {
-            DialTarget::Tcp { address, tls } => {
+    fn with_headers(&self, mut request: Request<Bytes>) -> Request<Bytes> {
+        let host = match (request.uri().authority(), &self.target) {
+            (Some(destination), _) => HeaderValue::from_str(destination.as_str()).ok(),
+            (None, DialTarget::Tcp { address, tls }) => {
                 HeaderValue::from_str(&authority(address, tls.is_some())).ok()
             }
-            DialTarget::Unix(_) | DialTarget::UnixOfUser(..) => None,
+            (None, DialTarget::Unix(_) | DialTarget::UnixOfUser(..)) => None,
         };
         let host = host.unwrap_or_else(|| HeaderValue::from_static("localhost"));
-        request.headers_mut().insert(header::HOST, host);
+        let headers = request.headers_mut();
+        headers.insert(header::HOST, host);
+        let user_agent = HeaderValue::from_static(USER_AGENT);
+        headers.entry(header::USER_AGENT).or_insert(user_agent);
         request
     }
 
@@ -162,7 +193,7 @@ impl HttpClient {
 
 /// Formats an authority without the default port (RFC 9110 section 7.2), since some servers derive their own URLs from
 /// it.
-fn authority(address: &Address, is_secure: bool) -> String {
+pub(super) fn authority(address: &Address, is_secure: bool) -> String {
     let text = address.to_string();
     let usual = if is_secure { ":443" } else { ":80" };
     text.strip_suffix(usual).unwrap_or(&text).to_owned()

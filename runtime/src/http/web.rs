@@ -1,49 +1,29 @@
-//! Simple requests to web servers that are verified against the system roots, such as identity providers.
+//! The HTTP client for all requests to third parties, from the CLI, the agent and the server.
 //!
-//! Every request is limited in time and size, and redirects are not followed.
+//! It applies the host's [outbound settings](super::outbound), retries temporary failures, and explains TLS failures.
+//! Every request is limited in time and size. Redirects are followed only on request.
 
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
 use ::http::{HeaderValue, Method, Request, Response, header};
 use bytes::Bytes;
 
-use super::address::WebAddress;
-use super::client::{HttpClient, HttpError};
-use crate::dial::DialTarget;
+use super::address::{WebAddress, WebLocation};
+use super::client::HttpError;
 use crate::host::Host;
-use crate::network::Address;
-use crate::tls::system_roots::load_system_roots;
-use crate::tls::web::{WebTrust, web_client_config};
 
-/// Returns trust settings with the system roots.
-#[must_use]
-pub fn system_web_trust(host: &Host) -> WebTrust {
-    WebTrust {
-        roots: load_system_roots(&*host.disk),
-        ..WebTrust::default()
-    }
-}
+mod request;
 
-/// Builds a target that uses TLS if `trust` is given, and plaintext otherwise.
-///
-/// # Errors
-/// If `trust` does not form a valid TLS configuration, for example without roots.
-pub fn web_dial_target(
-    host: &Host,
-    address: &Address,
-    trust: Option<WebTrust>,
-) -> Result<DialTarget, rustls::Error> {
-    let config = trust.map(|trust| web_client_config(Arc::clone(&host.clock), trust));
-    Ok(DialTarget::tcp(address.clone(), config.transpose()?))
-}
+pub use self::request::{Redirects, WebRequest};
+pub use super::retry::{Retries, retry_after};
 
 /// A client for web servers.
 #[derive(Debug, Clone)]
 pub struct WebClient {
     /// The network, clock and disk to use.
     pub host: Host,
-    /// Overall timeout, from connecting to the last byte of the response.
+    /// Timeout per attempt, from connecting to the last byte of the response.
     pub timeout: Duration,
     /// Maximum size of a response body.
     pub response_bytes_max: usize,
@@ -63,31 +43,80 @@ pub enum WebError {
     /// The request failed.
     #[error(transparent)]
     Http(#[from] HttpError),
+    /// A redirect's target is invalid, or would weaken the encryption.
+    #[error("{address} redirects to {location:?}, which is not an https:// URL")]
+    Redirect {
+        /// The server that redirected.
+        address: String,
+        /// The target, without its query.
+        location: String,
+    },
+    /// The redirect limit was exceeded.
+    #[error("{address} redirects too many times")]
+    TooManyRedirects {
+        /// The first server.
+        address: String,
+    },
+}
+
+impl WebError {
+    /// Returns true if a retry may succeed without a change to any configuration.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        use io::ErrorKind::{InvalidData, InvalidInput, PermissionDenied};
+        match self {
+            Self::Http(HttpError::Connect { source, .. }) => {
+                !matches!(source.kind(), InvalidData | InvalidInput | PermissionDenied)
+            }
+            Self::Http(HttpError::ConnectionBroken { .. } | HttpError::TimedOut { .. }) => true,
+            Self::Http(HttpError::TooLong { .. })
+            | Self::RequestSetup { .. }
+            | Self::Redirect { .. }
+            | Self::TooManyRedirects { .. } => false,
+        }
+    }
 }
 
 impl WebClient {
-    /// Sends a GET request.
+    /// Prepares a request to the scheme, host and port of `server`. The request's URI is the full path with its query.
+    pub fn request<P>(&self, server: &WebLocation<P>, request: Request<Bytes>) -> WebRequest<'_> {
+        WebRequest::new(self, server.origin(), request)
+    }
+
+    /// Prepares a GET request for a JSON document.
+    ///
+    /// # Errors
+    /// [`WebError::RequestSetup`] if the path is invalid.
+    pub fn get_request(&self, address: &WebAddress) -> Result<WebRequest<'_>, WebError> {
+        Ok(self.request(address, json_request(address)?))
+    }
+
+    /// Prepares a GET request for a JSON document, with a bearer token.
+    ///
+    /// # Errors
+    /// [`WebError::RequestSetup`] if the path or the token is invalid.
+    pub fn bearer_request(
+        &self,
+        address: &WebAddress,
+        token: &str,
+    ) -> Result<WebRequest<'_>, WebError> {
+        let mut request = json_request(address)?;
+        let value = HeaderValue::from_str(&format!("Bearer {token}"));
+        let mut value = value.map_err(|error| setup_error(address, error.into()))?;
+        value.set_sensitive(true);
+        request.headers_mut().insert(header::AUTHORIZATION, value);
+        Ok(self.request(address, request))
+    }
+
+    /// Sends a GET request for a JSON document.
     ///
     /// # Errors
     /// [`WebError`] if there is no response. An HTTP error status is returned as a response.
     pub async fn get(&self, address: &WebAddress) -> Result<Response<Bytes>, WebError> {
-        self.send(Method::GET, address, Bytes::new(), None).await
+        self.get_request(address)?.send().await
     }
 
-    /// Sends a GET request with a bearer token.
-    ///
-    /// # Errors
-    /// As for [`Self::get`].
-    pub async fn get_with_bearer(
-        &self,
-        address: &WebAddress,
-        token: &str,
-    ) -> Result<Response<Bytes>, WebError> {
-        self.send(Method::GET, address, Bytes::new(), Some(token))
-            .await
-    }
-
-    /// Posts a URL-encoded form.
+    /// Posts a URL-encoded form, without retries.
     ///
     /// # Errors
     /// As for [`Self::get`].
@@ -99,46 +128,27 @@ impl WebClient {
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(fields)
             .finish();
-        self.send(Method::POST, address, form.into(), None).await
-    }
-
-    async fn send(
-        &self,
-        method: Method,
-        address: &WebAddress,
-        body: Bytes,
-        bearer: Option<&str>,
-    ) -> Result<Response<Bytes>, WebError> {
-        let unable = |source: Box<dyn std::error::Error + Send + Sync>| WebError::RequestSetup {
-            address: address.to_string(),
-            source,
-        };
-        let trust = address.is_https().then(|| system_web_trust(&self.host));
-        let target = web_dial_target(&self.host, address.host_and_port(), trust);
-        let client = HttpClient {
-            network: Arc::clone(&self.host.network),
-            target: target.map_err(|error| unable(error.into()))?,
-            timeout: self.timeout,
-            response_bytes_max: self.response_bytes_max,
-        };
-        let is_form = method == Method::POST;
-        let mut request = Request::new(body);
-        *request.method_mut() = method;
-        let path = address.path().parse();
-        *request.uri_mut() = path.map_err(|error: ::http::uri::InvalidUri| unable(error.into()))?;
-        let headers = request.headers_mut();
-        let json = HeaderValue::from_static("application/json");
-        headers.insert(header::ACCEPT, json);
-        if let Some(token) = bearer {
-            let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|error| unable(error.into()))?;
-            value.set_sensitive(true);
-            headers.insert(header::AUTHORIZATION, value);
-        }
-        if is_form {
-            let form = HeaderValue::from_static("application/x-www-form-urlencoded");
-            headers.insert(header::CONTENT_TYPE, form);
-        }
-        Ok(client.send(request).await?)
+        let mut request = json_request(address)?;
+        *request.method_mut() = Method::POST;
+        *request.body_mut() = form.into();
+        let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
+        request.headers_mut().insert(header::CONTENT_TYPE, kind);
+        self.request(address, request).send().await
     }
 }
+
+fn json_request(address: &WebAddress) -> Result<Request<Bytes>, WebError> {
+    let request = Request::get(address.path()).header(header::ACCEPT, "application/json");
+    let request = request.body(Bytes::new());
+    request.map_err(|error| setup_error(address, error))
+}
+
+fn setup_error(address: &WebAddress, error: ::http::Error) -> WebError {
+    WebError::RequestSetup {
+        address: address.to_string(),
+        source: error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -47,6 +47,11 @@ impl Network for OsNetwork {
         Ok(Box::new(stream))
     }
 
+    async fn resolve(&self, address: &Address) -> io::Result<Vec<IpAddr>> {
+        let found = tokio::net::lookup_host((address.host(), address.port())).await?;
+        Ok(found.map(|one| one.ip()).collect())
+    }
+
     async fn connect_with_delivery_tracker(
         &self,
         address: &Address,

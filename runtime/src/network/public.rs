@@ -81,7 +81,7 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 
 /// A network that can only connect to public addresses.
 #[derive(Debug, Clone)]
-pub struct PublicNetwork(pub Arc<dyn Network>);
+pub(crate) struct PublicNetwork(pub(crate) Arc<dyn Network>);
 
 #[async_trait]
 impl Network for PublicNetwork {

@@ -1,6 +1,6 @@
 //! Fetches and caches the metadata and signing keys of an identity provider or another token issuer.
 //!
-//! Caching keeps the provider out of most sign-ins. Regardless of what unauthenticated callers send, it is queried no
+//! Caching keeps the provider out of most sign-ins. Regardless of what unauthenticated callers send, a fetch starts no
 //! sooner than a minute after a success or five seconds after a failure. Responses are limited in size and time, and
 //! are used for at most a day. A discovery document that names another issuer is rejected.
 
@@ -14,7 +14,6 @@ use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::WebClient;
-use mintmark_runtime::network::PublicNetwork;
 use serde::Deserialize;
 use thiserror::Error;
 use tokio::time::Instant;
@@ -263,6 +262,14 @@ impl OidcProvider {
         let keys = self.get(issuer, &place, &keys).await?;
         let keys =
             ProviderKeys::parse(&keys).map_err(|error| nonsense(describe_with_causes(&error)))?;
+        if !keys.skipped().is_empty() {
+            let skipped = keys.skipped().join("; ");
+            tracing::warn!(
+                issuer,
+                skipped,
+                "the issuer publishes signing keys that cannot be used"
+            );
+        }
         Ok(ProviderMetadata {
             issuer: document.issuer,
             authorization_endpoint: document.authorization_endpoint,
@@ -280,14 +287,18 @@ impl OidcProvider {
         home: &WebAddress,
         address: &WebAddress,
     ) -> Result<Bytes, ProviderError> {
-        let mut web = self.web.clone();
         // An admin chose the issuer's host. Any other host was chosen by the issuer and may resolve to a private
         // address.
         let is_elsewhere = address.host_and_port().host() != home.host_and_port().host();
-        if self.provider_use == ProviderUse::ProgramTokens && is_elsewhere {
-            web.host.network = Arc::new(PublicNetwork(Arc::clone(&self.web.host.network)));
-        }
-        let reason = match web.get(address).await {
+        let is_guarded = self.provider_use == ProviderUse::ProgramTokens && is_elsewhere;
+        let fetch = async {
+            self.web
+                .get_request(address)?
+                .public_only(is_guarded)
+                .send()
+                .await
+        };
+        let reason = match fetch.await {
             Ok(answer) if answer.status() == StatusCode::OK => return Ok(answer.into_body()),
             Ok(answer) => format!("{address} answers {}", answer.status()),
             Err(error) => describe_with_causes(&error),

@@ -5,21 +5,17 @@
 //! rejected. An HTML page is never taken as an acknowledgement. Errors quote an excerpt of the response.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
-use mintmark_identity::clock::Timestamp;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_identity::{pem, text};
 use mintmark_runtime::config::SYSTEMD_CREDENTIALS_DIRECTORY;
-use mintmark_runtime::dial::DialTarget;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
-use mintmark_runtime::http::client::HttpClient;
-use mintmark_runtime::tls::web::{WebTrust, web_client_config};
+use mintmark_runtime::http::web::{WebClient, retry_after};
 use rustls_pki_types::CertificateDer;
 
 use super::remote::DeliveryError;
@@ -56,7 +52,8 @@ impl WebEndpoint {
         extra_headers: HeaderMap,
         body: Bytes,
     ) -> Result<Response<Bytes>, DeliveryError> {
-        let (client, mut headers) = self.prepare(host).map_err(DeliveryError::Temporary)?;
+        let roots = self.roots(host).map_err(DeliveryError::Temporary)?;
+        let mut headers = self.headers(host).map_err(DeliveryError::Temporary)?;
         headers.extend(extra_headers);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
@@ -64,7 +61,16 @@ impl WebEndpoint {
         *request.uri_mut() =
             path.map_err(|error| DeliveryError::Temporary(self.sink_error(error)))?;
         *request.headers_mut() = headers;
-        let answer = client.send(request).await;
+        let web = WebClient {
+            host: host.clone(),
+            timeout: TIMEOUT,
+            response_bytes_max: ANSWER_MAX,
+        };
+        let answer = web
+            .request(&self.address, request)
+            .roots(roots)
+            .send()
+            .await;
         let answer = answer.map_err(|error| DeliveryError::Temporary(self.sink_error(error)))?;
         let status = answer.status();
         let is_page = is_web_page(&answer);
@@ -75,7 +81,7 @@ impl WebEndpoint {
         let said: String = said.chars().take(RESPONSE_EXCERPT_MAX).collect();
         let how = if is_page { " with a web page" } else { "" };
         let said = format!("it answers {status}{how}: {said:?}");
-        let error = match pause(answer.headers(), host.clock.now()) {
+        let error = match retry_after(answer.headers(), host.clock.now()) {
             Some(pause) => SinkError::Busy {
                 resource: self.address.to_string(),
                 retry_after: pause.min(PAUSE_MAX),
@@ -91,32 +97,19 @@ impl WebEndpoint {
         })
     }
 
-    fn prepare(&self, host: &Host) -> Result<(HttpClient, HeaderMap), SinkError> {
-        let tls = match &self.ca {
-            Some(ca) if self.address.is_https() => {
-                let trust = WebTrust {
-                    roots: load_root_certificates(&*host.disk, ca)?,
-                    ..WebTrust::default()
-                };
-                let config = web_client_config(Arc::clone(&host.clock), trust);
-                Some(config.map_err(|error| failed(ca, error))?)
-            }
-            None if self.address.is_https() => {
-                return Err(self.sink_error("no roots are given for it"));
-            }
-            _ => None,
-        };
-        let client = HttpClient {
-            network: Arc::clone(&host.network),
-            target: DialTarget::tcp(self.address.host_and_port().clone(), tls),
-            timeout: TIMEOUT,
-            response_bytes_max: ANSWER_MAX,
-        };
-        let headers = match &self.headers_file {
-            Some(file) => headers(file, &load_secret(&*host.disk, file)?)?,
-            None => HeaderMap::new(),
-        };
-        Ok((client, headers))
+    fn roots(&self, host: &Host) -> Result<Option<Vec<CertificateDer<'static>>>, SinkError> {
+        match &self.ca {
+            _ if !self.address.is_https() => Ok(None),
+            Some(ca) => load_root_certificates(&*host.disk, ca).map(Some),
+            None => Err(self.sink_error("no roots are given for it")),
+        }
+    }
+
+    fn headers(&self, host: &Host) -> Result<HeaderMap, SinkError> {
+        match &self.headers_file {
+            Some(file) => headers(file, &load_secret(&*host.disk, file)?),
+            None => Ok(HeaderMap::new()),
+        }
     }
 
     pub(super) fn sink_error(
@@ -128,21 +121,6 @@ impl WebEndpoint {
             source: source.into(),
         }
     }
-}
-
-/// Parses `Retry-After` (RFC 9110 section 10.2.3), which is either a number of seconds or a date.
-fn pause(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
-    let wanted = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
-    if let Ok(seconds) = wanted.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    let words: Vec<&str> = wanted.split(' ').collect();
-    let [_, day, month, year, time, "GMT"] = words[..] else {
-        return None;
-    };
-    let month = "JanFebMarAprMayJunJulAugSepOctNovDec".find(month)? / 3 + 1;
-    let date: Timestamp = format!("{year}-{month:02}-{day}T{time}Z").parse().ok()?;
-    Some(date.since(now))
 }
 
 /// Returns true for an HTML page, which comes from a proxy or login page in front of the receiver, as does its status.

@@ -13,7 +13,8 @@ use mintmark_identity::tls::{SvidSource, client_certificate_resolver};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::network::Address;
 use mintmark_runtime::tls;
-use mintmark_runtime::tls::web::{WebTrust, web_client_config};
+use mintmark_runtime::tls::failure::{TrustSource, explain_tls_failure};
+use mintmark_runtime::tls::web::third_party_config;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -65,11 +66,8 @@ impl RecordReceiver for SyslogReceiver {
 
 impl SyslogReceiver {
     fn tls(&self) -> Result<ClientConfig, SinkError> {
-        let trust = WebTrust {
-            roots: load_root_certificates(&*self.host.disk, &self.ca_file)?,
-            ..WebTrust::default()
-        };
-        let config = web_client_config(Arc::clone(&self.host.clock), trust);
+        let roots = load_root_certificates(&*self.host.disk, &self.ca_file)?;
+        let config = third_party_config(&self.host, &self.address, Some(roots));
         let mut config = config.map_err(|error| failed(&self.ca_file, error))?;
         if let Some(svid) = &self.client_svid {
             if svid.svid().is_none() {
@@ -88,7 +86,10 @@ impl SyslogReceiver {
             .await?;
         let name = self.tls_server_name.clone();
         let mut stream = tls::connect(stream, Arc::new(config), name, TIMEOUT)
-            .await?
+            .await
+            .map_err(|error| {
+                explain_tls_failure(error, &self.host, &self.address, TrustSource::Configured)
+            })?
             .stream;
         stream.write_all(messages).await?;
         stream.shutdown().await?;

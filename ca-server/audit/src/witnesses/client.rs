@@ -3,15 +3,13 @@
 //! A response is accepted only if it has a valid cosignature from the witness's key, so plain HTTP is safe. Other
 //! responses are mapped to errors that an operator can act on.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, header};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::{BaseUrl, BaseUrlError};
-use mintmark_runtime::http::client::{HttpClient, HttpError};
-use mintmark_runtime::http::web::{system_web_trust, web_dial_target};
+use mintmark_runtime::http::web::{WebClient, WebError};
 use mintmark_tlog::cosignature::{WITNESS_RESPONSE_LENGTH_MAX, WitnessKey, WitnessResponseError};
 use mintmark_tlog::note::SignedNote;
 use mintmark_tlog::witness::{AddCheckpoint, TREE_SIZE_CONTENT_TYPE, parse_size_response};
@@ -33,12 +31,9 @@ pub enum CosignError {
     /// The witness's URL is invalid.
     #[error("its URL {0}")]
     InvalidUrl(#[from] BaseUrlError),
-    /// The TLS configuration could not be built.
-    #[error("TLS cannot be spoken with it")]
-    Tls(#[source] rustls::Error),
     /// The witness did not respond.
     #[error("it does not answer")]
-    Http(#[source] HttpError),
+    Http(#[source] WebError),
     /// This server lacks the hashes for a consistency proof.
     #[error("this server has no proof for it yet")]
     Proof(#[source] HashesError),
@@ -74,8 +69,8 @@ pub enum CosignError {
 
 #[derive(Debug, Clone)]
 pub struct WitnessClient {
-    client: HttpClient,
-    path: String,
+    web: WebClient,
+    prefix: BaseUrl,
     key: WitnessKey,
 }
 
@@ -83,20 +78,17 @@ impl WitnessClient {
     /// Creates a client that verifies TLS against the system roots.
     ///
     /// # Errors
-    /// If the URL is invalid, or TLS cannot be configured.
+    /// If the URL is invalid.
     pub fn new(host: &Host, key: WitnessKey, url: &str) -> Result<Self, CosignError> {
         // The specification calls this the submission prefix.
         let prefix: BaseUrl = url.parse()?;
-        let trust = prefix.is_https().then(|| system_web_trust(host));
         Ok(Self {
-            client: HttpClient {
-                network: Arc::clone(&host.network),
-                target: web_dial_target(host, prefix.host_and_port(), trust)
-                    .map_err(CosignError::Tls)?,
+            web: WebClient {
+                host: host.clone(),
                 timeout: TIMEOUT,
                 response_bytes_max: WITNESS_RESPONSE_LENGTH_MAX,
             },
-            path: prefix.file_path("add-checkpoint"),
+            prefix,
             key,
         })
     }
@@ -152,14 +144,14 @@ impl WitnessClient {
         Err(CosignError::ConcurrentUpdates)
     }
 
-    async fn send(&self, asked: &AddCheckpoint) -> Result<Response<Bytes>, HttpError> {
+    async fn send(&self, asked: &AddCheckpoint) -> Result<Response<Bytes>, WebError> {
         let mut request = Request::new(Bytes::from(asked.to_string()));
         *request.method_mut() = http::Method::POST;
         // The path came from a valid URL, so it parses.
-        if let Ok(path) = self.path.parse() {
+        if let Ok(path) = self.prefix.file_path("add-checkpoint").parse() {
             *request.uri_mut() = path;
         }
-        self.client.send(request).await
+        self.web.request(&self.prefix, request).send().await
     }
 }
 

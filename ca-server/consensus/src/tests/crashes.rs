@@ -402,6 +402,7 @@ async fn start(disk: &SimDisk, seed: u64) -> Result<Member, OpenError> {
         entropy: Arc::new(SeededEntropy::new(seed)),
         network: Arc::new(MemoryNetwork::new()),
         disk: Arc::new(disk.clone()),
+        outbound: Arc::default(),
     };
     let config = RaftConfig {
         entries_per_snapshot: 4,

@@ -313,6 +313,7 @@ impl Cluster {
                 slept: Arc::clone(&self.slept),
             }),
             entropy: Arc::new(SeededEntropy::new(self.starts * 1000 + node)),
+            outbound: Arc::default(),
             network: Arc::new(CutNetwork {
                 own: node,
                 inner: self.network.clone(),

@@ -52,7 +52,7 @@ impl HttpClient {
     async fn begin(&self, request: Request<Bytes>) -> Result<StreamedResponse, HttpError> {
         let (mut sender, connection) = self.connect().await?;
         let mut connection = Some(connection);
-        let request = self.with_host(request);
+        let request = self.with_headers(request);
         let answer = sender.send_request(request.map(Full::new));
         let answer = drive(&mut connection, answer).await;
         let (head, body) = answer.map_err(|source| self.broken(source))?.into_parts();

@@ -86,7 +86,7 @@ fn a_pause_is_a_number_of_seconds_or_ends_at_a_date() {
     ] {
         let value = said.parse().unwrap();
         let headers = HeaderMap::from_iter([(header::RETRY_AFTER, value)]);
-        let found = pause(&headers, now).map(|pause| pause.as_secs());
+        let found = retry_after(&headers, now).map(|pause| pause.as_secs());
         assert_eq!(found, seconds, "{said}");
     }
 }
