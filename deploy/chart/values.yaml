@@ -104,6 +104,11 @@ serverResources:
 agentResources:
   requests: {cpu: 50m, memory: 64Mi}
 
+# More environment variables of server and agent containers, such as proxy settings. See docs/guides/proxies.md.
+# - {name: HTTPS_PROXY, value: "http://proxy.example.org:3128"}
+serverEnv: []
+agentEnv: []
+
 # More fields of their `spec`: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets.
 serverPodSpec: {}
 agentPodSpec: {}

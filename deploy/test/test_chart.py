@@ -20,7 +20,9 @@ KEY_SERVICE = [*BASE, "--set", "servers.filesSecret=kms,servers.serviceAccountAn
 HUB = [*THREE, "--set", "servers.kubeconfigsSecret=clusters,servers.allowExec=true,servers.loadBalancer.enabled=true",
        "--set", "servers.loadBalancer.annotations.scheme=internal,servers.loadBalancer.sourceRanges={10.0.0.0/8}"]
 CONNECTED = [*BASE, "--set", "clusterName=east,externalServers={ca.example.org:8081,[fd00::1]:8081},podIdentityPrefix=/clusters/east"]
-STEPS = {"servers for other clusters": HUB, "external servers": CONNECTED, "a cloud user": [*CONNECTED, "--set", "externalServersUser=ca"],
+PROXY = [*BASE, "--set", "serverEnv[0].name=HTTPS_PROXY,serverEnv[0].valueFrom.secretKeyRef.name=proxy,serverEnv[0].valueFrom.secretKeyRef.key=url",
+         "--set", "agentEnv[0].name=NO_PROXY,agentEnv[0].value=.corp.example.org"]
+STEPS = {"a proxy": PROXY, "servers for other clusters": HUB, "external servers": CONNECTED, "a cloud user": [*CONNECTED, "--set", "externalServersUser=ca"],
          "external servers, and no agents": [*CONNECTED, "--set", "agents=false,podCertificates.enabled=true,monitoring=true"],
          "one server": BASE, "three servers": THREE, "three servers that others approved": MORE, "no agents": [*MORE, "--set", "agents=false"], "a key in a Secret": [*BASE, *KEK],
          "without volumes for pods": [*BASE, "--set", "csiDriver="], "production": PRODUCTION, "cert-manager": CERT_MANAGER, "a key service": KEY_SERVICE,
@@ -57,7 +59,8 @@ class Chart(unittest.TestCase):
     def test_values_that_cannot_work_are_refused(self):
         wrong = {"trustDomain": "Example.org", "image": "", "servers.count": "0", "servers.size": "3", "servers.kekSecret": "A b", "trustDomainKey": "x",
                  "csiDriver": "a/b", "kubeletDir": "var", "serverPodSpec.hostPID": "true", "backupRecipients[0]": "x",
-                 "externalServers[0]": "https://ca:8081", "externalServersUser": "ca", "podIdentityPrefix": "east/"}
+                 "externalServers[0]": "https://ca:8081", "externalServersUser": "ca", "podIdentityPrefix": "east/",
+                 "serverEnv[0].name": "POD_NAME", "agentEnv[0].value": "x"}
         for name, value in wrong.items():
             with self.subTest(name), self.assertRaisesRegex(AssertionError, re.split(r"[.[]", name)[0]):
                 helm("template", "m", CHART, *MORE, "--set", f"{name}={value}")
@@ -230,6 +233,12 @@ class Chart(unittest.TestCase):
         self.assertIn('backup.dir = "/var/backups/mintmark"', text)
         without = configurations(*BASE, "--set", "backupRecipients[0]=age1x")["m-server-0.toml"]
         self.assertIn('backup.dir = "/var/lib/mintmark/backups"', without)
+
+    def test_servers_and_agents_receive_their_own_variables(self):
+        servers, agents = (helm("template", "m", CHART, *PROXY, "--show-only", f"templates/{name}.yaml") for name in ("servers", "agents"))
+        self.assertRegex(servers, r"- name: HTTPS_PROXY\s+valueFrom:\s+secretKeyRef:")
+        self.assertRegex(agents, r"- name: NO_PROXY\s+value: .corp.example.org")
+        self.assertNotIn("HTTPS_PROXY", agents)
 
     def test_a_server_has_more_roots_and_lines_if_asked(self):
         more = [*BASE, "--set", "servers.caConfigMap=roots", "--set-string", "servers.config=sign_in.callback_port = 8400"]

@@ -47,6 +47,7 @@ spec:
           env:
             - name: NODE_ADDRESS
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            {{- with .Values.agentEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: http, containerPort: 8080}
           livenessProbe:

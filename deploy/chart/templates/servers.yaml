@@ -115,6 +115,7 @@ spec:
             {{- if .Values.servers.kekSecret }}
             - {name: CREDENTIALS_DIRECTORY, value: /run/credentials/mintmark}
             {{- end }}
+            {{- with .Values.serverEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: http, containerPort: 8080}
             - {name: api, containerPort: 8081}
