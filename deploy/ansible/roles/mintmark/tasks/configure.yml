@@ -7,7 +7,7 @@
   when: not _mintmark_old_config
 
 # The server runs as a dynamic user, so the file is world-readable.
-# `config check` exits with 0 after a critical finding. Only a missing join token is expected, because it is created later.
+# Release 0.3 exits with 0 after a critical finding, and counts a missing join token as one. The token is created later.
 - name: Write the configuration
   ansible.builtin.copy:
     content: "{{ _mintmark_new_config }}"
