@@ -16,6 +16,7 @@ use mintmark_runtime::request_id::RequestId;
 use tonic::{Code, Request, Response, Status, service::interceptor::InterceptedService};
 
 use crate::{
+    cache::subscriptions::StateSubscription,
     code, grpc_status,
     local_api::{AttestedCaller, LocalApiState, MessageStream},
     server_client::ServerClient,
@@ -81,6 +82,31 @@ impl SecretFetcher {
             let now = self.entry_ids(caller).await?;
             if asked.iter().all(|id| now.contains(id)) {
                 return Ok(Some(VersionedSecret { version, value }));
+            }
+        }
+    }
+
+    /// Waits for [`SECRET_POLL_INTERVAL`], but fails as soon as the caller has no identity. A banned agent exits before
+    /// the next poll, and its callers would take that for a restart and keep their secrets.
+    async fn wait_for_next_poll(
+        &self,
+        caller: &AttestedCaller,
+        changes: &mut StateSubscription,
+    ) -> Result<(), Status> {
+        let next_poll = tokio::time::Instant::now() + SECRET_POLL_INTERVAL;
+        let mut is_shutting_down = false;
+        loop {
+            let state = changes.read(caller.watched_selectors());
+            match self.local_api.identities_for(&state, caller) {
+                Err(status) if !may_keep_secret_after(&status) => return Err(status),
+                _ if is_shutting_down => return Err(grpc_status::shutting_down()),
+                _ => drop(state),
+            }
+            tokio::select! {
+                biased;
+                _ = self.local_api.drain.wait_for_start() => is_shutting_down = true,
+                () = tokio::time::sleep_until(next_poll) => return Ok(()),
+                () = changes.changed() => {}
             }
         }
     }
@@ -175,15 +201,13 @@ impl WorkloadSecrets for WorkloadSecretsService {
         Ok(Response::new(Box::pin(async_stream::try_stream! {
             let _slot = slot;
             let (mut next, mut held) = (first, None);
+            let mut changes = fetcher.local_api.cache.subscribe(caller.watched_selectors());
             loop {
                 if let Some(secret) = next {
                     held = Some(secret.version);
                     yield WatchSecretResponse { value: secret.value.expose().to_vec() };
                 }
-                let shutdown = fetcher.local_api.drain.wait_for_start();
-                if tokio::time::timeout(SECRET_POLL_INTERVAL, shutdown).await.is_ok() {
-                    Err(grpc_status::shutting_down())?;
-                }
+                fetcher.wait_for_next_poll(&caller, &mut changes).await?;
                 next = match fetcher.fetch(&mut caller, &name, held).await {
                     Err(status) if may_keep_secret_after(&status) => None,
                     fetched => fetched?,
