@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Child;
 use std::time::Duration;
 
@@ -52,4 +52,34 @@ fn a_token_file_is_renewed_and_exists_only_while_its_entry_does() {
     });
     dev.register("web", &SHORTEST_LIFE);
     wait::wait_until("the file is back", PATIENCE, expiry);
+}
+
+#[test]
+fn a_token_file_has_the_requested_owner_and_mode() {
+    let dev = DevCluster::start(&[]);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("token");
+    let fetch = |more: &[&str]| {
+        let mut command = dev.command(&["jwt", "fetch", "--audience", "billing", "--write"]);
+        command.arg(&file).args(more).output().unwrap()
+    };
+    for wrong in [["--mode", "0644"], ["--owner", "no-such-user"]] {
+        let refused = fetch(&wrong);
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(error.contains("MM-3435"), "{error}");
+        assert!(error.contains("jwt fetch --help"), "{error}");
+        assert!(!file.exists());
+    }
+
+    // Only root can give a file away.
+    let own = std::fs::metadata(folder.path()).unwrap();
+    let (uid, gid) = match own.uid() {
+        0 => (4242, 4343),
+        uid => (uid, own.gid()),
+    };
+    let output = fetch(&["--owner", &format!("{uid}:{gid}"), "--mode", "0640"]);
+    assert!(output.status.success(), "{output:?}");
+    let found = std::fs::metadata(&file).unwrap();
+    let found = (found.uid(), found.gid(), found.mode() & 0o777);
+    assert_eq!(found, (uid, gid, 0o640));
 }

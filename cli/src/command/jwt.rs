@@ -2,7 +2,7 @@
 
 mod token_file;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
@@ -21,7 +21,7 @@ use mintmark_proto::spire::svid::svid_client::SvidClient;
 use mintmark_workload_api::client::jwt::JwtToken;
 use mintmark_workload_api::error::ClientError;
 
-use self::token_file::TokenRequest;
+use self::token_file::{TokenFile, TokenRequest};
 
 /// Subcommands of `mintmark jwt`.
 #[derive(Debug, Subcommand)]
@@ -33,7 +33,8 @@ Examples:
   TOKEN=$(mintmark jwt fetch --audience billing -o json | jq -r .[0].token)
   curl -H \"authorization: Bearer $TOKEN\" …
   mintmark jwt fetch --audience sts.amazonaws.com --write /run/web/token --watch
-                                                   keep a file current, for SDKs that read one")]
+                                                   keep a file current, for SDKs that read one
+  mintmark jwt fetch --audience vault --write /run/web/token --owner web --mode 0640")]
     Fetch {
         /// Audience of the token. Can be repeated.
         #[arg(long, required = true)]
@@ -41,9 +42,15 @@ Examples:
         /// Identity to fetch if the process has several, or the identity of a user who has delegated to the process.
         #[arg(long)]
         spiffe_id: Option<SpiffeId>,
-        /// Write the token to this file, readable only by you, instead of printing it.
+        /// Write the token to this file instead of printing it.
         #[arg(long, value_name = "FILE")]
         write: Option<PathBuf>,
+        /// Owner of the file. The group defaults to the user's primary group.
+        #[arg(long, value_name = "USER[:GROUP]", requires = "write")]
+        owner: Option<String>,
+        /// Permissions of the file, such as 0640 (default: 0600).
+        #[arg(long, requires = "write")]
+        mode: Option<String>,
         /// Keep running, and replace the file before the token expires.
         #[arg(long, requires = "write")]
         watch: bool,
@@ -81,16 +88,21 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
             audience,
             spiffe_id,
             write,
+            owner,
+            mode,
             watch,
         } => {
             let wanted = TokenRequest {
                 audience: &audience,
                 spiffe_id: spiffe_id.as_ref(),
             };
-            match write {
-                None => fetch(&audience, spiffe_id.as_ref(), context).await,
-                Some(path) if watch => wanted.keep_file_updated(&path, context).await,
-                Some(path) => write_once(wanted, &path, context).await,
+            let Some(path) = write else {
+                return fetch(&audience, spiffe_id.as_ref(), context).await;
+            };
+            let file = TokenFile::new(path, owner.as_deref(), mode.as_deref())?;
+            match watch {
+                true => wanted.keep_file_updated(&file, context).await,
+                false => write_once(wanted, &file, context).await,
             }
         }
         JwtCommand::Validate { audience, token } => validate(&audience, &token, context).await,
@@ -104,13 +116,13 @@ pub async fn run(command: JwtCommand, context: &Context) -> Result<(), Failure> 
 
 async fn write_once(
     wanted: TokenRequest<'_>,
-    path: &Path,
+    file: &TokenFile,
     context: &Context,
 ) -> Result<(), Failure> {
-    let (token, until) = wanted.write(path, context).await?;
+    let (token, until) = wanted.write(file, context).await?;
     context.output.print_record(&record! {
         "spiffe_id": token.spiffe_id => label("spiffe id");
-        "file": path.display().to_string() => label("file");
+        "file": file.path.display().to_string() => label("file");
         "expires_at": until.unix_secs() => label("expires"), text(until.to_string());
     })
 }
@@ -203,11 +215,13 @@ async fn mint(
             "the server's response has no token",
         )
     })?;
+    let warnings = super::x509::minted_ttl::warn_if_shortened(ttl, svid.expires_at, context).await;
     context.output.print_record(&record! {
         "spiffe_id": id => label("spiffe id");
         _: Timestamp::from_unix_secs(svid.expires_at) => label("expires");
         "token": svid.token => label("token");
         "expires_at": svid.expires_at;
+        "warnings": warnings => omit_empty;
     })
 }
 

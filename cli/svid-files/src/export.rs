@@ -353,19 +353,19 @@ fn signal(text: &str) -> Result<Signal, Failure> {
         .map_err(|_| wrong("`signal`").with_reason(format!("there is no signal {text}")))
 }
 
-/// Parses an octal mode for private key files.
-fn key_mode(text: &str) -> Result<u32, Failure> {
+/// Parses an octal mode for files that contain a private key or a token.
+pub fn key_mode(text: &str) -> Result<u32, Failure> {
     let mode = u32::from_str_radix(text, 8).ok();
     let mode = mode.filter(|mode| mode & !0o660 == 0 && mode & 0o400 != 0);
     mode.ok_or_else(|| {
         wrong("`mode`").with_reason(format!(
-            "{text} is not a mode that lets the owner, and at most a group, read a key: write 0600 or 0640"
+            "{text} is not a mode that lets the owner, and at most a group, read a credential: write 0600 or 0640"
         ))
     })
 }
 
 /// Parses `postgres`, `postgres:ssl-cert` or `26:26`.
-fn owner(text: &str) -> Result<FileOwner, Failure> {
+pub fn owner(text: &str) -> Result<FileOwner, Failure> {
     let unknown = |what: &str| wrong("`owner`").with_reason(format!("this machine has no {what}"));
     let (user, group) = text
         .split_once(':')

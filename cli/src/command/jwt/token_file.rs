@@ -1,9 +1,9 @@
 //! Writes a JWT-SVID to a file, for SDKs that read tokens from one.
 //!
-//! The file is replaced atomically and is readable only by its owner. It is removed when the agent withdraws the
+//! The file is replaced atomically and is never world-readable. It is removed when the agent withdraws the
 //! identity, but kept while the agent is unavailable.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
@@ -16,7 +16,8 @@ use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::svid::jwt::UnverifiedJwtSvid;
 use mintmark_runtime::backoff::Backoff;
-use mintmark_runtime::disk::MODE_SECRET;
+use mintmark_runtime::disk::{FileOwner, MODE_SECRET};
+use mintmark_svid_files::export;
 use mintmark_workload_api::client::jwt::JwtToken;
 use mintmark_workload_api::error::ClientError;
 
@@ -25,6 +26,34 @@ const FETCH_OPERATION: &str = "fetch a JWT-SVID";
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The path, owner and mode of a token file.
+#[derive(Debug)]
+pub struct TokenFile {
+    pub path: PathBuf,
+    owner: Option<FileOwner>,
+    mode: u32,
+}
+
+impl TokenFile {
+    /// Parses the owner and mode by the rules of `mintmark export`.
+    pub fn new(path: PathBuf, owner: Option<&str>, mode: Option<&str>) -> Result<Self, Failure> {
+        let with_help =
+            |failure: Failure| failure.with_next_step("see `mintmark jwt fetch --help`");
+        let owner = owner.map(export::owner).transpose().map_err(with_help)?;
+        let mode = mode.map_or(Ok(MODE_SECRET), export::key_mode);
+        let mode = mode.map_err(with_help)?;
+        Ok(Self { path, owner, mode })
+    }
+
+    /// Replaces the file, and returns the token's expiry.
+    fn write(&self, token: &JwtToken, context: &Context) -> Result<Timestamp, Failure> {
+        context.write_with_owner(self.owner, &self.path, token.token.as_bytes(), self.mode)?;
+        let until = UnverifiedJwtSvid::parse(&token.token).map(|content| content.expires_at);
+        // The Workload API client has already parsed the token.
+        Ok(until.unwrap_or_else(|_| context.now()))
+    }
+}
 
 /// The audience and subject of a requested token.
 #[derive(Debug, Clone, Copy)]
@@ -47,17 +76,21 @@ impl TokenRequest<'_> {
     /// Writes a token once, and returns it with its expiry.
     pub async fn write(
         self,
-        path: &Path,
+        file: &TokenFile,
         context: &Context,
     ) -> Result<(JwtToken, Timestamp), Failure> {
         let fetched = self.fetch(context).await;
         let token = fetched.map_err(|error| self.into_failure(error))?;
-        let until = write_token(&token, path, context)?;
+        let until = file.write(&token, context)?;
         Ok((token, until))
     }
 
     /// Keeps the file up to date until this process exits.
-    pub async fn keep_file_updated(self, path: &Path, context: &Context) -> Result<(), Failure> {
+    pub async fn keep_file_updated(
+        self,
+        file: &TokenFile,
+        context: &Context,
+    ) -> Result<(), Failure> {
         let (mut complaints, mut pauses) = (
             RetryWarnings::default(),
             Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX),
@@ -66,7 +99,7 @@ impl TokenRequest<'_> {
         loop {
             let fetched = self.fetch(context).await;
             let pause = match fetched {
-                Ok(token) => match write_token(&token, path, context) {
+                Ok(token) => match file.write(&token, context) {
                     Ok(until) => {
                         is_written = true;
                         complaints.reset();
@@ -90,7 +123,7 @@ impl TokenRequest<'_> {
                     let failure = self.into_failure(error);
                     if is_withdrawn && is_written {
                         // A withdrawn token must not be used.
-                        context.remove(path)?;
+                        context.remove(&file.path)?;
                     } else if is_final && !is_withdrawn {
                         return Err(failure);
                     }
@@ -122,11 +155,4 @@ pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) ->
         }
         error => workload_api_failure(FETCH_OPERATION, error),
     }
-}
-
-fn write_token(token: &JwtToken, path: &Path, context: &Context) -> Result<Timestamp, Failure> {
-    context.write(path, &token.token, MODE_SECRET)?;
-    let until = UnverifiedJwtSvid::parse(&token.token).map(|content| content.expires_at);
-    // The Workload API client has already parsed the token.
-    Ok(until.unwrap_or_else(|_| context.now()))
 }
