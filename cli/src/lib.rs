@@ -16,9 +16,12 @@ mod kubectl;
 #[cfg(any(test, not(feature = "daemons")))]
 mod without_daemons;
 
+use std::any::TypeId;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use args::{Cli, Color, Command};
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{FromArgMatches as _, Parser as _};
@@ -42,7 +45,7 @@ const AGENT_WORKER_THREADS_MAX: usize = 2;
 /// Parses the command line. A directory flag overrides sockets from the environment, which may belong to another
 /// cluster. Any selection of a local cluster overrides a remote one that is set only in the environment.
 fn parse() -> Result<Cli, clap::Error> {
-    let mut command = args::command();
+    let mut command = with_lenient_variables(args::command());
     let line: Vec<_> = std::env::args_os().collect();
     let matches = command.try_get_matches_from_mut(&line);
     let matches = matches.map_err(|mut error| {
@@ -87,6 +90,27 @@ fn parse() -> Result<Cli, clap::Error> {
         connect.context = None;
     }
     Ok(cli)
+}
+
+/// Keeps inherited variables from failing a command that does not use them. An empty one counts as unset, and text that
+/// is not UTF-8 is rejected only where it is used.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the command line reads its environment here"
+)]
+fn with_lenient_variables(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|arg| {
+        let is_text = arg.get_value_parser().type_id() == TypeId::of::<String>();
+        match arg.get_env().and_then(std::env::var_os) {
+            Some(value) if value.is_empty() => arg.env(None),
+            Some(value) if is_text && value.to_str().is_none() => {
+                let lossy = |value: OsString| value.to_string_lossy().into_owned();
+                arg.value_parser(OsStringValueParser::new().map(lossy))
+            }
+            _ => arg,
+        }
+    });
+    command.mut_subcommands(with_lenient_variables)
 }
 
 /// Handles `mintmark help MM-1234`, which explains an error code offline.
