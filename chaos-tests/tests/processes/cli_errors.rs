@@ -135,7 +135,7 @@ fn a_development_cluster_refuses_what_it_cannot_start_from() {
     let run = ["dev", "--exec", "--", "no-such-command-at-all"];
     let output = command(&run).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
+    assert_eq!(output.status.code(), Some(127), "{said}");
     assert!(said.contains("error[MM-3131]: "), "{said}");
 }
 

@@ -110,7 +110,7 @@ fn exec_runs_a_command_with_an_identity_and_ends_with_its_code() {
         "mintmark entry count -o json && mintmark audit verify",
     ]);
     assert!(output.status.success(), "{}", complaint(&output));
-    assert_eq!(code(&run(&["--exec", "--", "no-such-command-at-all"])), 2);
+    assert_eq!(code(&run(&["--exec", "--", "no-such-command-at-all"])), 127);
     assert_eq!(
         code(&run(&[
             "--x509-ttl",
@@ -126,12 +126,15 @@ fn exec_runs_a_command_with_an_identity_and_ends_with_its_code() {
 }
 
 #[test]
-fn an_interrupted_exec_tells_its_command_and_does_not_look_like_a_success() {
-    for (name, expected) in [("INT", 130), ("TERM", 143)] {
+fn an_interrupted_exec_forwards_the_signal_and_returns_its_commands_exit_code() {
+    for (name, expected) in [("INT", 11), ("TERM", 12)] {
         // The script also exits on its own, so that a lost signal fails the test instead of hanging
         // it.
-        let script = "trap 'echo told; exit 0' INT TERM; echo ready; for n in $(seq 600); do sleep 0.1; done";
-        let mut dev = Command::new(binary::mintmark_binary())
+        let script = "trap 'echo told; exit 11' INT; trap 'echo told; exit 12' TERM; echo ready; for n in $(seq 600); do sleep 0.1; done";
+        let mut dev = Command::new("env")
+            // A shell cannot trap a signal that the test runner ignores.
+            .arg("--default-signal=INT")
+            .arg(binary::mintmark_binary())
             .args(["dev", "--exec", "--", "sh", "-c", script])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -28,6 +28,8 @@ use mintmark_client::notice::print_note;
 use mintmark_identity::entropy::draw_bytes;
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
+use mintmark_svid_files::child::{Outcome, Supervisor};
+use mintmark_svid_files::temporary::{SHARED_TEMPORARY, parent_directories};
 use nix::sys::signal::Signal;
 
 use self::banner::Banner;
@@ -69,7 +71,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
         let logs_are_wanted = outcome.as_ref().is_err_and(Failure::daemon_logs_may_help);
         remove(layout.root(), logs_are_wanted, &*context.host.disk);
     }
-    outcome
+    outcome.map(Outcome::finish)
 }
 
 async fn cluster(
@@ -78,7 +80,7 @@ async fn cluster(
     is_directory_temporary: bool,
     started: tokio::time::Instant,
     context: &Context,
-) -> Result<u8, Failure> {
+) -> Result<Outcome, Failure> {
     let disk = &*context.host.disk;
     // Other users may traverse a temporary directory to reach the workload socket, but not list or modify it.
     let mode = if is_directory_temporary { 0o711 } else { 0o755 };
@@ -116,26 +118,21 @@ async fn start_and_stay(
     started: tokio::time::Instant,
     running: &mut RunningDaemons,
     context: &Context,
-) -> Result<u8, Failure> {
-    let mut interrupts = Interrupts::listen(&*context.host.disk);
+) -> Result<Outcome, Failure> {
+    let mut interrupts = Interrupts::listen(args.exec);
     let (plan, ready) = tokio::select! {
         biased;
         up = start(args, layout, running, context) => up?,
         signal = interrupts.wait_for_signal() => return Ok(ended(args, signal)),
     };
+    let mut supervisor = args.exec.then(Supervisor::new).transpose()?;
     let endpoints = ready.endpoints(layout, &plan, running);
     layout::write_json(&*context.host.disk, &layout.endpoints_path(), &endpoints)?;
     let elapsed = started.elapsed().as_millis();
     let staying = async {
-        if args.exec {
-            return exec::run_command(
-                &args.command,
-                layout,
-                &endpoints,
-                &mut interrupts,
-                &*context.host.disk,
-            )
-            .await;
+        if let Some(supervisor) = &mut supervisor {
+            let disk = &*context.host.disk;
+            return exec::run_command(supervisor, &args.command, layout, &endpoints, disk).await;
         }
         let banner = Banner {
             version: env!("CARGO_PKG_VERSION"),
@@ -154,7 +151,7 @@ async fn start_and_stay(
             }
         }
         tokio::select! {
-            outcome = running.supervise(layout, &ready, &*context.host.disk) => outcome,
+            outcome = running.supervise(layout, &ready, &*context.host.disk) => outcome.map(Outcome::Exited),
             signal = interrupts.wait_for_signal() => Ok(ended(args, signal)),
         }
     };
@@ -211,14 +208,14 @@ fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
     }
 }
 
-/// Returns the exit code for a cluster stopped by a signal.
-fn ended(args: &DevArgs, signal: Signal) -> u8 {
+/// Returns the outcome for a cluster stopped by a signal.
+fn ended(args: &DevArgs, signal: Signal) -> Outcome {
     print_note("stopping");
     // Ctrl-C is the normal way to stop a cluster, but a cancelled job has not succeeded.
     if args.exec {
-        exec::exit_code_of_signal(signal)
+        Outcome::Killed(signal as i32)
     } else {
-        0
+        Outcome::Exited(0)
     }
 }
 
@@ -261,27 +258,18 @@ fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
         let absolute = std::path::absolute(dir).map_err(|e| unusable(dir, &e))?;
         return Ok((absolute, false));
     }
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the command line reads its environment here"
-    )]
-    let runtime = std::env::var_os("XDG_RUNTIME_DIR")
-        .map(PathBuf::from)
-        .filter(|path| path.is_absolute() && path.is_dir());
     let tag = hex::encode(draw_bytes::<8>(&*host.entropy));
-    Ok((
-        temporary_directory(runtime, &std::env::temp_dir(), &tag),
-        true,
-    ))
+    Ok((temporary_directory(parent_directories(), &tag), true))
 }
 
-/// Returns the path of a private directory. In the shared temporary directory there is no intermediate directory,
-/// because the first user to create it would own it and could substitute another cluster.
-fn temporary_directory(runtime: Option<PathBuf>, shared: &Path, tag: &str) -> PathBuf {
-    match runtime {
-        Some(ours) => ours.join("mintmark").join(format!("dev-{tag}")),
-        None => shared.join(format!("mintmark-dev-{tag}")),
-    }
+/// Returns a path in the first of `parents` that suits sockets and configuration files. There is no intermediate
+/// directory, because the first user to create it would own it and could substitute another cluster.
+fn temporary_directory(parents: Vec<PathBuf>, tag: &str) -> PathBuf {
+    let name = format!("mintmark-dev-{tag}");
+    let mut roots = parents.into_iter().map(|parent| parent.join(&name));
+    let root =
+        roots.find(|root| root.to_str().is_some() && DevDirectory::new(root.clone()).is_ok());
+    root.unwrap_or_else(|| Path::new(SHARED_TEMPORARY).join(&name))
 }
 
 /// Loads the spec from a previous run, or creates a new one.
@@ -372,12 +360,15 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_temporary_cluster_lies_in_a_folder_that_others_may_own() {
-        let shared = Path::new("/tmp");
-        let root = temporary_directory(None, shared, "00ff");
-        assert_eq!(root.parent(), Some(shared));
+    fn a_temporary_cluster_is_directly_in_the_first_directory_that_can_hold_it() {
+        use std::os::unix::ffi::OsStrExt as _;
+
+        let too_long = Path::new("/").join("x".repeat(100));
+        let not_text = PathBuf::from(std::ffi::OsStr::from_bytes(b"/\xff"));
         let ours = PathBuf::from("/run/user/7");
-        let root = temporary_directory(Some(ours.clone()), shared, "00ff");
-        assert!(root.starts_with(ours));
+        let root = temporary_directory(vec![too_long, not_text, ours.clone()], "00ff");
+        assert_eq!(root.parent(), Some(&*ours));
+        let root = temporary_directory(Vec::new(), "00ff");
+        assert_eq!(root.parent(), Some(Path::new("/tmp")));
     }
 }

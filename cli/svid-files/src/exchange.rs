@@ -8,12 +8,14 @@ mod svid_folder;
 mod token_source;
 
 use std::convert::Infallible;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::print_error;
 use mintmark_cli_common::record;
 use mintmark_client::connect::{parse_address_flag, send_request};
 use mintmark_client::failure::{Exit, Failure};
@@ -30,7 +32,7 @@ use tonic::transport::Channel;
 
 use self::svid_folder::{ExchangedSvid, SvidFolder};
 use self::token_source::TokenSource;
-use crate::child::run_child;
+use crate::child::{self, Outcome, Supervisor};
 
 /// Delays before resending the same request. Servers remember for a minute which request used a token.
 const RETRY_DELAYS: [Duration; 3] = [
@@ -45,10 +47,11 @@ The token is taken from --token-file, from the variable MINTMARK_ID_TOKEN (GitLa
 `permissions: id-token: write`), or from /var/run/secrets/mintmark/token (Kubernetes). No secret is needed: the pin is public.
 
 The command finds in its environment
-  MINTMARK_SVID_DIR     a folder with svid.pem, svid.key and bundle.pem
+  MINTMARK_SVID_DIR     a directory with svid.pem, svid.key and bundle.pem
   MINTMARK_SPIFFE_ID    the identity
   MINTMARK_TOKEN_FILE   a JWT-SVID for the first --audience
-The folder goes when the command ends. While it runs, the files are renewed if the platform gives new tokens.
+The directory is removed when the command exits. While it runs, the files are renewed if the platform issues new tokens.
+Signals are forwarded, and the exit code is the command's: 127 if it is not found, 126 if it cannot be executed.
 
 Examples:
   mintmark exchange --server ca1.example.org --trust-domain example.org --pin PIN --spiffe-id spiffe://example.org/ci -- ./deploy.sh
@@ -84,7 +87,7 @@ pub struct ExchangeArgs {
     write: Option<PathBuf>,
     /// Command to run, given after --.
     #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<String>,
+    command: Vec<OsString>,
 }
 
 pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
@@ -100,31 +103,29 @@ pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
         context,
     };
     let svid = exchange.run().await?;
-    let Some((program, arguments)) = args.command.split_first() else {
+    if args.command.is_empty() {
         let directory = args.write.clone().unwrap_or_default();
         let folder = SvidFolder::at(directory, context);
         return print(&svid, &folder.write(&svid)?, context);
-    };
+    }
+    let mut command = child::command(&args.command)?;
+    let mut supervisor = Supervisor::new()?;
     let folder = match &args.write {
         Some(directory) => SvidFolder::at(directory.clone(), context),
         None => SvidFolder::temporary(context)?,
     };
-    let files = folder.write(&svid);
-    let ended = match files {
-        Ok(_) => {
-            let command = folder.command(program, arguments, &svid);
-            let renewing = exchange.keep_renewed(&folder, &svid);
-            tokio::select! {
-                ended = run_child(command, program, &*context.host.disk) => ended,
-                never = renewing => match never {},
-            }
-        }
+    folder.set_variables(&mut command, &svid);
+    let outcome = match folder.write(&svid) {
+        Ok(_) => tokio::select! {
+            outcome = supervisor.run(command, &*context.host.disk) => outcome,
+            never = exchange.keep_renewed(&folder, &svid) => match never {},
+        },
         Err(failure) => Err(failure),
     };
-    let removed = folder.remove_if_temporary();
-    let code = ended?;
-    removed?;
-    Ok(code)
+    if let Err(failure) = folder.remove_if_temporary() {
+        print_error(&failure.to_string());
+    }
+    outcome.map(Outcome::finish)
 }
 
 impl ExchangeArgs {

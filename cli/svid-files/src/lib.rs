@@ -18,3 +18,4 @@ mod pkcs12;
 pub mod reload;
 pub mod run;
 pub mod svid_file_updater;
+pub mod temporary;

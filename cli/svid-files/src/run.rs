@@ -9,29 +9,29 @@ mod secret_binding;
 mod secret_files;
 mod workload_secret;
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::CommandExt as _;
+use std::ffi::OsString;
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::output::print_error;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::secret::SecretBytes;
-use tokio::process::Command;
 
 use self::openbao::{OpenBaoArgs, OpenBaoSession};
 use self::secret_binding::{SecretBinding, SecretSource};
 use self::secret_files::SecretFiles;
 use self::workload_secret::WorkloadSecretStream;
-use crate::child::{run_child, spawn_error};
+use crate::child::{self, Outcome, Supervisor};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A secret is the name of one that `mintmark secret list` shows, or bao:PATH#FIELD for a field of what OpenBao or Vault has at
-that path. This process needs an entry that has the secret, or for which there is a role in OpenBao.
+A secret is a name from `mintmark secret list`, or vault:PATH#FIELD (also bao:PATH#FIELD) for a field in Vault or OpenBao.
+This process needs an entry that is granted the secret, or that has a role on that server.
 
-Variables are seen by everything that the command starts, and never change. A file lies in memory, only you can read it, and it is
-replaced within 15 seconds when the secret gets another value.
+Variables are inherited by every process that the command starts, and never change. A file is stored in memory and readable only
+by you. It is updated within 15 seconds when the secret is rotated, and removed when access is revoked.
+
+Signals are forwarded, and the exit code is the command's: 127 if it is not found, 126 if it cannot be executed.
 
 Examples:
   mintmark run --secret PGPASSWORD=db-password -- psql -h db app
@@ -50,65 +50,67 @@ pub struct RunArgs {
     openbao: OpenBaoArgs,
     /// Command to run, given after --.
     #[arg(last = true, required = true, value_name = "COMMAND")]
-    command: Vec<String>,
+    command: Vec<OsString>,
 }
 
 pub async fn run(args: RunArgs, context: &Context) -> Result<u8, Failure> {
-    let mut bindings = args.secrets.iter().chain(&args.files);
-    if !bindings.any(|one| matches!(one.source, SecretSource::OpenBao { .. })) {
-        return run_with_secrets(&args, None, context).await;
-    }
-    let mut session = OpenBaoSession::log_in(&args.openbao, context).await?;
-    let ended = run_with_secrets(&args, Some(&mut session), context).await;
-    session.log_out().await;
-    ended
+    let bindings = args.secrets.iter().chain(&args.files);
+    secret_binding::check_distinct(bindings.clone());
+    let products = secret_binding::products(bindings);
+    let outcome = if products.is_empty() {
+        run_with_secrets(&args, None, context).await
+    } else {
+        let mut session = OpenBaoSession::log_in(&args.openbao, &products, context).await?;
+        let outcome = run_with_secrets(&args, Some(&mut session), context).await;
+        session.log_out().await;
+        outcome
+    };
+    outcome.map(Outcome::finish)
 }
 
 async fn run_with_secrets(
     args: &RunArgs,
     mut openbao: Option<&mut OpenBaoSession>,
     context: &Context,
-) -> Result<u8, Failure> {
-    let Some((program, arguments)) = args.command.split_first() else {
-        // Clap already rejects a missing command.
-        return Err(Failure::new("MM-3130", Exit::Usage, "no command to run"));
-    };
-    let mut command = Command::new(program);
-    command.args(arguments);
+) -> Result<Outcome, Failure> {
+    let disk = &*context.host.disk;
+    let mut command = child::command(&args.command)?;
     for binding in &args.secrets {
         let (value, _) = fetch(&binding.source, openbao.as_deref_mut(), context).await?;
-        command.env(&binding.variable, environment_value(binding, &value)?);
+        command.env(&binding.variable, binding.environment_value(&value)?);
     }
     if args.files.is_empty() && openbao.is_none() {
-        let error = command.as_std_mut().exec();
-        return Err(spawn_error(program, &error, &*context.host.disk));
+        return Ok(child::exec(command, disk));
     }
-    let mut files = SecretFiles::new(context);
+    // Fetch everything first, so that an interrupted wait leaves no file behind.
+    let mut fetched = Vec::new();
     for binding in &args.files {
-        let fetched = fetch(&binding.source, openbao.as_deref_mut(), context).await;
-        let added =
-            fetched.and_then(|(value, stream)| files.add(&binding.variable, &value, stream));
-        match added {
-            Ok(path) => command.env(&binding.variable, path),
-            Err(failure) => {
-                files.remove()?;
-                return Err(failure);
-            }
-        };
+        fetched.push(fetch(&binding.source, openbao.as_deref_mut(), context).await?);
     }
+    let mut supervisor = Supervisor::new()?;
+    let mut files = SecretFiles::new(context);
     let renewing = async {
         match &openbao {
             Some(session) => session.renew_leases().await,
             None => std::future::pending().await,
         }
     };
-    let ended = tokio::select! {
-        ended = run_child(command, program, &*context.host.disk) => ended,
-        never = files.keep_updated() => match never {},
-        never = renewing => match never {},
+    let running = async {
+        for (binding, (value, stream)) in args.files.iter().zip(fetched) {
+            let path = files.add(&binding.variable, &value, stream)?;
+            command.env(&binding.variable, path);
+        }
+        tokio::select! {
+            outcome = supervisor.run(command, disk) => outcome,
+            never = files.keep_updated() => match never {},
+            never = renewing => match never {},
+        }
     };
-    files.remove()?;
-    ended
+    let outcome: Result<Outcome, Failure> = running.await;
+    for failure in files.remove() {
+        print_error(&failure.to_string());
+    }
+    outcome
 }
 
 /// Fetches a secret's value, and a stream of updates if its source provides one.
@@ -118,7 +120,7 @@ async fn fetch(
     context: &Context,
 ) -> Result<(SecretBytes, Option<WorkloadSecretStream>), Failure> {
     match (source, openbao) {
-        (SecretSource::OpenBao { path, field }, Some(session)) => {
+        (SecretSource::OpenBao { path, field, .. }, Some(session)) => {
             Ok((session.read(path, field).await?, None))
         }
         (SecretSource::OpenBao { .. }, None) => {
@@ -130,38 +132,5 @@ async fn fetch(
             let value = stream.next().await?;
             Ok((value, Some(stream)))
         }
-    }
-}
-
-/// Rejects a value with a NUL byte, which would truncate the environment variable.
-fn environment_value<'a>(
-    binding: &SecretBinding,
-    value: &'a SecretBytes,
-) -> Result<&'a OsStr, Failure> {
-    if value.expose().contains(&0) {
-        let what = format!(
-            "the secret for {} cannot be in a variable",
-            binding.variable
-        );
-        return Err(Failure::new("MM-3750", Exit::Usage, what)
-            .with_reason("it contains a NUL byte")
-            .with_next_step("use --secret-file instead of --secret"));
-    }
-    Ok(OsStr::from_bytes(value.expose()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_value_that_no_variable_can_hold_is_refused_without_being_shown() {
-        let binding: SecretBinding = "KEY=key".parse().unwrap();
-        let text = SecretBytes::new(b"hunter2".to_vec());
-        assert_eq!(environment_value(&binding, &text).unwrap(), "hunter2");
-        let bytes = SecretBytes::new(b"hunter2\0".to_vec());
-        let refused = environment_value(&binding, &bytes).unwrap_err().to_string();
-        assert!(refused.contains("--secret-file"), "{refused}");
-        assert!(!refused.contains("hunter2"), "{refused}");
     }
 }

@@ -1,5 +1,6 @@
 //! The arguments of `mintmark dev`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -16,7 +17,8 @@ Examples:
   mintmark dev --dir ./cluster                   keep the state for the next start
   mintmark dev --exec -- mintmark x509 fetch     run a command with an identity
 
---exec sets SPIFFE_ENDPOINT_SOCKET and MINTMARK_DIR for the command, and ends with its exit code.
+--exec sets SPIFFE_ENDPOINT_SOCKET and MINTMARK_DIR for the command, forwards signals to it, and
+returns its exit code: 127 if it is not found, 126 if it cannot be executed.
 
 A directory remembers the flags of its first start. Later starts need only --dir, and refuse flags
 that differ.")]
@@ -44,5 +46,5 @@ pub struct DevArgs {
     pub exec: bool,
     /// Command for --exec, given after `--`.
     #[arg(last = true, value_name = "CMD", requires = "exec")]
-    pub command: Vec<String>,
+    pub command: Vec<OsString>,
 }

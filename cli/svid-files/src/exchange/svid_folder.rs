@@ -5,22 +5,22 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::failure::{Exit, Failure, write_error};
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::remote::session::SessionKey;
 use mintmark_client::workload_api::IdentityChoice;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::entropy::draw_bytes;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
-use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
+use mintmark_runtime::disk::MODE_SECRET;
 use mintmark_workload_api::client::x509::{X509Identity, X509Update};
-use tokio::process::Command;
 
 use crate::file_layout::{FileLayout, FileOptions};
 use crate::file_set;
+use crate::temporary::{SHARED_TEMPORARY, create_private_directory, parent_directories};
 
 /// File name of the first token. Further tokens are numbered from 2.
 const TOKEN_FILE: &str = "token";
@@ -91,17 +91,9 @@ impl<'a> SvidFolder<'a> {
 
     /// Creates a private temporary directory, in memory if the system provides a runtime directory.
     pub fn temporary(context: &'a Context) -> Result<Self, Failure> {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the environment names the directory for temporary files"
-        )]
-        let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-        let is_usable = |path: &PathBuf| path.is_absolute() && path.is_dir();
-        let above = runtime.filter(is_usable).unwrap_or_else(std::env::temp_dir);
-        let name = hex::encode(draw_bytes::<16>(&*context.host.entropy));
-        let path = above.join(format!("mintmark-{name}"));
-        let made = context.host.disk.create_dir_all(&path, MODE_DIRECTORY);
-        made.map_err(|e| write_error(&path, &e))?;
+        let parent = parent_directories().into_iter().next();
+        let parent = parent.unwrap_or_else(|| SHARED_TEMPORARY.into());
+        let path = create_private_directory(&parent, &context.host)?;
         Ok(Self {
             path,
             is_temporary: true,
@@ -139,18 +131,14 @@ impl<'a> SvidFolder<'a> {
         Ok(paths)
     }
 
-    /// Builds a command whose environment points to the files.
-    pub fn command(&self, program: &str, arguments: &[String], svid: &ExchangedSvid) -> Command {
-        let mut command = Command::new(program);
+    /// Points the command's environment to the files.
+    pub fn set_variables(&self, command: &mut Command, svid: &ExchangedSvid) {
         let folder = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
-        command
-            .args(arguments)
-            .env("MINTMARK_SPIFFE_ID", &svid.spiffe_id);
+        command.env("MINTMARK_SPIFFE_ID", &svid.spiffe_id);
         if !svid.tokens.is_empty() {
             command.env("MINTMARK_TOKEN_FILE", folder.join(TOKEN_FILE));
         }
         command.env("MINTMARK_SVID_DIR", folder);
-        command
     }
 
     /// Removes the files and the directory if they are temporary.

@@ -10,19 +10,25 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::RetryWarnings;
-use mintmark_client::failure::{Exit, Failure, write_error};
-use mintmark_identity::entropy::{draw_bytes, draw_u64};
+use mintmark_client::error_index::find_error_code;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::entropy::draw_u64;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_runtime::backoff::Backoff;
-use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_SECRET};
+use mintmark_runtime::disk::MODE_SECRET;
+use tokio::time::Instant;
 
 use super::workload_secret::WorkloadSecretStream;
+use crate::temporary::{SHARED_MEMORY, create_private_directory, parent_directories};
 
-/// Linux's in-memory file system shared by all users.
-const SHARED_MEMORY: &str = "/dev/shm";
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum delay while no agent is listening. These retries cost the servers nothing.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
+/// How long a file outlives its agent: the default TTL of an SVID. An agent that was banned while it was down exits
+/// without telling its workloads.
+const AGENT_ABSENCE_MAX: Duration = Duration::from_secs(3600);
 
 /// The secret files of one command.
 pub struct SecretFiles<'a> {
@@ -74,16 +80,15 @@ impl<'a> SecretFiles<'a> {
         std::future::pending().await
     }
 
-    /// Removes the files and their directory.
-    pub fn remove(&self) -> Result<(), Failure> {
-        for file in &self.files {
-            self.context.remove(&file.path)?;
-        }
+    /// Removes the files and their directory, and returns an error for each file that remains.
+    pub fn remove(&self) -> Vec<Failure> {
+        let removed = self.files.iter().map(|one| self.context.remove(&one.path));
+        let failures = removed.filter_map(Result::err).collect();
         if let Some(folder) = &self.folder {
             // The command may have left its own files here, which must not be removed.
             let _ = self.context.host.disk.remove_folder(folder);
         }
-        Ok(())
+        failures
     }
 }
 
@@ -98,33 +103,69 @@ impl SecretFile {
         );
         loop {
             let next = stream.next().await;
-            let Err(failure) = next.and_then(|value| write(&self.path, &value, context)) else {
+            let Err(mut failure) = next.and_then(|value| write(&self.path, &value, context)) else {
                 complaints.reset();
                 pauses.reset();
                 continue;
             };
-            report_failure(&self.path, &failure, &mut complaints, context);
-            loop {
-                tokio::time::sleep(pauses.next_delay(draw_u64(&*context.host.entropy))).await;
+            let mut outage = Outage::default();
+            *stream = loop {
+                let is_revoked = outage.record(&failure);
+                report_failure(&self.path, &failure, is_revoked, &mut complaints, context);
+                let delay = pauses.next_delay(draw_u64(&*context.host.entropy));
+                tokio::time::sleep(outage.limit_delay(delay)).await;
                 match WorkloadSecretStream::open(stream.name.clone(), context).await {
-                    Ok(opened) => {
-                        *stream = opened;
-                        break;
-                    }
-                    Err(failure) => report_failure(&self.path, &failure, &mut complaints, context),
+                    Ok(opened) => break opened,
+                    Err(next) => failure = next,
                 }
-            }
+            };
         }
     }
 }
 
-/// Warns about a failure to get a secret, and removes its file if access was denied.
-fn report_failure(path: &Path, failure: &Failure, warnings: &mut RetryWarnings, context: &Context) {
-    if failure.exit() != Exit::Denied {
+/// A series of failed attempts to get a secret.
+#[derive(Default)]
+struct Outage {
+    agent_absent_since: Option<Instant>,
+}
+
+impl Outage {
+    /// Records a failure, and returns true if the file must be removed.
+    fn record(&mut self, failure: &Failure) -> bool {
+        // Every response of an agent has an error code.
+        let is_absent =
+            failure.exit() == Exit::Unavailable && find_error_code(failure.reason()).is_none();
+        let since = self.agent_absent_since.unwrap_or_else(Instant::now);
+        self.agent_absent_since = is_absent.then_some(since);
+        failure.exit() == Exit::Denied || (is_absent && since.elapsed() >= AGENT_ABSENCE_MAX)
+    }
+
+    fn limit_delay(&self, delay: Duration) -> Duration {
+        match self.agent_absent_since {
+            Some(_) => delay.min(RECONNECT_DELAY_MAX),
+            None => delay,
+        }
+    }
+}
+
+/// Warns about a failure to get a secret, and removes its file if access was revoked.
+fn report_failure(
+    path: &Path,
+    failure: &Failure,
+    is_revoked: bool,
+    warnings: &mut RetryWarnings,
+    context: &Context,
+) {
+    if !is_revoked {
         return warnings.warn_once(failure, "retrying; the file is unchanged");
     }
     match context.remove(path) {
-        Ok(_) => warnings.warn_once(failure, "the file was removed; retrying"),
+        Ok(was_there) => {
+            if was_there {
+                warnings.reset();
+            }
+            warnings.warn_once(failure, "the file was removed; retrying");
+        }
         Err(failure) => warnings.warn_once(&failure, "its secret was withdrawn; retrying"),
     }
 }
@@ -135,26 +176,15 @@ fn write(path: &Path, value: &SecretBytes, context: &Context) -> Result<(), Fail
 
 /// Creates a private directory on an in-memory file system.
 fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the environment names the directory for temporary files"
-    )]
-    let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let places = own.into_iter().chain([PathBuf::from(SHARED_MEMORY)]);
-    let above = places
-        .filter(|place| place.is_absolute())
-        .find(|place| is_in_memory(place));
+    let mut parents = parent_directories().into_iter();
+    let above = parents.find(|parent| is_in_memory(parent));
     let above = above.ok_or_else(|| {
-        let what = "this machine has no in-memory file system for secret files";
+        let what = "this user has no writable in-memory file system for secret files";
         Failure::new("MM-3753", Exit::Usage, what).with_next_step(format!(
             "mount a tmpfs at {SHARED_MEMORY}, or name one in XDG_RUNTIME_DIR; or use --secret instead of --secret-file"
         ))
     })?;
-    let name = hex::encode(draw_bytes::<16>(&*context.host.entropy));
-    let folder = above.join(format!("mintmark-{name}"));
-    let made = context.host.disk.create_dir_all(&folder, MODE_DIRECTORY);
-    made.map_err(|e| write_error(&folder, &e))?;
-    Ok(folder)
+    create_private_directory(&above, &context.host)
 }
 
 #[cfg(target_os = "linux")]
@@ -173,6 +203,22 @@ fn is_in_memory(folder: &Path) -> bool {
 #[cfg(target_os = "linux")]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_file_outlives_the_servers_but_not_a_long_absence_of_its_agent() {
+        let unavailable = |why| Failure::new("MM-3412", Exit::Unavailable, "").with_reason(why);
+        let no_agent = unavailable("Connection refused");
+        let no_server = unavailable("the agent has not heard from a server yet (MM-2013)");
+        let mut outage = Outage::default();
+        for failure in [&no_agent, &no_server, &no_server, &no_agent] {
+            assert!(!outage.record(failure));
+            tokio::time::advance(AGENT_ABSENCE_MAX).await;
+        }
+        assert!(outage.record(&no_agent));
+        assert_eq!(outage.limit_delay(RETRY_DELAY_MAX), RECONNECT_DELAY_MAX);
+        assert!(outage.record(&Failure::new("MM-3751", Exit::Denied, "")));
+        assert_eq!(outage.limit_delay(RETRY_DELAY_MAX), RETRY_DELAY_MAX);
+    }
 
     #[test]
     fn a_disk_is_no_place_for_secrets() {

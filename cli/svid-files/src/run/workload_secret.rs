@@ -62,7 +62,12 @@ impl WorkloadSecretStream {
 }
 
 fn refused(name: &SecretName, status: Status) -> Failure {
-    if status.code() == Code::PermissionDenied {
+    // No entry would help a workload whose agent is banned or evicted.
+    let is_agent_denied = matches!(
+        find_error_code(status.message()),
+        Some("MM-2011" | "MM-2012")
+    );
+    if status.code() == Code::PermissionDenied && !is_agent_denied {
         let what = format!("this process may not have the secret {name}");
         // The agent's advice is meant for Envoy, which names secrets differently.
         let why = match find_error_code(status.message()) {
