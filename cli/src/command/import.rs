@@ -20,6 +20,7 @@ use mintmark_proto::header::Import;
 
 use self::importer::Importer;
 use self::report::ImportReport;
+use super::entry::requests::record_failure;
 
 /// Default admin socket of a SPIRE server.
 const SPIRE_SOCKET: &str = "/tmp/spire-server/private/api.sock";
@@ -118,27 +119,26 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
         dry_run: args.dry_run,
         ..ImportReport::default()
     };
+    records.report_omissions(&own.trust_domain, &mut report);
     let mut failure = None;
     if let Some(theirs) = theirs.filter(|_| takes(RecordKind::Authorities)) {
         let spire = spire.filter(|_| args.both_ways);
         let done = importer.authorities(&own, theirs, spire, &mut report);
         failure = Box::pin(done).await.err();
     }
-    // Nothing more is taken from a source whose authorities were refused.
-    let takes = {
-        let may_continue = failure.is_none();
-        move |kind| may_continue && takes(kind)
-    };
-    if takes(RecordKind::Federations) {
-        importer
-            .federations(&own.trust_domain, &records, &mut report)
-            .await?;
+    // A failed step ends the import, but the report still shows what was done before it.
+    let domain = &own.trust_domain;
+    if failure.is_none() && takes(RecordKind::Federations) {
+        let done = importer.federations(domain, &records, &mut report);
+        failure = Box::pin(done).await.err();
     }
-    if takes(RecordKind::Entries) {
-        let domain = &own.trust_domain;
-        importer
-            .entries(domain, records.entries, &mut report, &mut failure)
-            .await?;
+    if failure.is_none() && takes(RecordKind::Entries) {
+        let done = importer.entries(domain, records.entries, &mut report, &mut failure);
+        if let Err(failed) = Box::pin(done).await {
+            record_failure(&mut failure, failed);
+        }
+    } else if takes(RecordKind::Entries) && !records.entries.is_empty() {
+        report.record_skipped("all entries", "an earlier step of the import failed");
     }
     report.print(context)?;
     failure.map_or(Ok(()), Err)

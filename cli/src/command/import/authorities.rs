@@ -7,9 +7,12 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_identity::bundle::{Bundle, BundleCertificate};
+use mintmark_identity::bundle::{Bundle, BundleCertificate, JwtAuthority};
+use mintmark_identity::clock::Timestamp;
+use mintmark_identity::svid::x509::certificate::Certificate;
+use mintmark_identity::svid::x509::portability::check_portable_anchor;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_proto::convert::bundle::bundle_to_spire;
+use mintmark_proto::convert::bundle::{anchors_from_spire, bundle_to_spire};
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesRequest, RevokeAuthorityRequest};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
@@ -21,6 +24,8 @@ use tonic::transport::Channel;
 
 use super::importer::Importer;
 use super::report::ImportReport;
+
+const REVOKED: &str = "it is revoked in this cluster";
 
 impl Importer<'_> {
     /// Imports and revokes authorities according to SPIRE's bundle, and sends this cluster's to `spire`, if given. A
@@ -36,7 +41,7 @@ impl Importer<'_> {
         let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
         let call = client.list_authorities(ListAuthoritiesRequest {});
         let known = send_request("list authorities", call).await?.authorities;
-        let mut outcome = self.add_authorities(own, theirs, report).await;
+        let mut outcome = self.add_authorities(own, &known, theirs, report).await;
         if let Some(spire) = spire {
             let given = self.give_authorities(own, &known, theirs, spire, report);
             outcome = outcome.and(given.await);
@@ -51,11 +56,15 @@ impl Importer<'_> {
     async fn add_authorities(
         &self,
         own: &Bundle,
+        known: &[Authority],
         theirs: &types::Bundle,
         report: &mut ImportReport,
     ) -> Result<(), Failure> {
-        let known = bundle_to_spire(own, None);
-        let missing = MissingAuthorities::between(theirs, &known);
+        let mut missing = MissingAuthorities::between(theirs, &bundle_to_spire(own, None));
+        let skipped = missing.remove_unusable(known, self.context.now());
+        for (name, why) in &skipped {
+            report.record_skipped(format!("authority {name}"), *why);
+        }
         for id in &missing.tainted {
             let why = "SPIRE is withdrawing it, so nothing new is signed by it";
             report.record_skipped(format!("authority {id}"), why);
@@ -68,15 +77,16 @@ impl Importer<'_> {
         if missing.is_empty() {
             return Ok(());
         }
+        missing.check_portable()?;
         let mut added = missing.names();
         if !self.dry_run {
             let operation = "add SPIRE's authorities to the trust bundle";
             let now = append(self.channel.clone(), &missing, operation, &self.limited).await?;
-            // The servers omit authorities that were revoked in this cluster.
-            let still = MissingAuthorities::between(theirs, &now).names();
+            // The servers also omit revoked authorities that they no longer list.
+            let mut still = MissingAuthorities::between(theirs, &now).names();
+            still.retain(|name| added.contains(name));
             for name in &still {
-                let why = "it is revoked in this cluster";
-                report.record_skipped(format!("authority {name}"), why);
+                report.record_skipped(format!("authority {name}"), REVOKED);
             }
             added.retain(|name| !still.contains(name));
         }
@@ -228,6 +238,57 @@ impl MissingAuthorities {
         missing
     }
 
+    /// Removes the authorities that the servers would omit, and returns their names with the reasons.
+    fn remove_unusable(
+        &mut self,
+        known: &[Authority],
+        now: Timestamp,
+    ) -> Vec<(String, &'static str)> {
+        let mut removed = Vec::new();
+        let mut keep = |name: String, expires_at: Option<Timestamp>| {
+            let is_revoked =
+                |one: &Authority| one.id == name && one.state() == AuthorityState::Revoked;
+            let reason = match expires_at.is_some_and(|at| at <= now) {
+                true => Some("it has expired"),
+                false => known.iter().any(is_revoked).then_some(REVOKED),
+            };
+            removed.extend(reason.map(|reason| (name, reason)));
+            reason.is_none()
+        };
+        self.x509.retain(|one| {
+            let parsed = Certificate::parse(&one.asn1).ok();
+            let expires_at = parsed.map(|parsed| parsed.content.validity.not_after);
+            keep(certificate_name(one), expires_at)
+        });
+        self.jwt.retain(|key| {
+            let expires_at =
+                (key.expires_at > 0).then(|| Timestamp::from_unix_secs(key.expires_at));
+            keep(key.key_id.clone(), expires_at)
+        });
+        removed
+    }
+
+    /// Refuses malformed and unportable authorities as the servers do, so that a dry run fails too.
+    fn check_portable(&self) -> Result<(), Failure> {
+        let refused = |cause: &dyn std::error::Error| {
+            Failure::new(
+                "MM-3790",
+                Exit::Usage,
+                "SPIRE's bundle has an unusable authority",
+            )
+            .with_cause(cause)
+        };
+        for certificate in &self.x509 {
+            for anchor in anchors_from_spire(certificate).map_err(|error| refused(&error))? {
+                check_portable_anchor(&anchor.certificate).map_err(|error| refused(&error))?;
+            }
+        }
+        for key in &self.jwt {
+            JwtAuthority::try_from(key).map_err(|error| refused(&error))?;
+        }
+        Ok(())
+    }
+
     fn is_empty(&self) -> bool {
         self.x509.is_empty() && self.jwt.is_empty()
     }
@@ -263,4 +324,32 @@ async fn append(
     };
     let call = async |asked| client.append_bundle(asked).await;
     send_with_approval(context, operation, asked, call).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expired_and_revoked_authorities_are_skipped_each_with_its_own_reason() {
+        let key = |key_id: &str, expires_at| types::JwtKey {
+            key_id: key_id.to_owned(),
+            expires_at,
+            ..types::JwtKey::default()
+        };
+        let mut missing = MissingAuthorities {
+            jwt: vec![key("old", 50), key("revoked", 200), key("new", 0)],
+            ..MissingAuthorities::default()
+        };
+        let revoked = Authority {
+            id: "revoked".to_owned(),
+            state: AuthorityState::Revoked.into(),
+            ..Authority::default()
+        };
+        let skipped = missing.remove_unusable(&[revoked], Timestamp::from_unix_secs(100));
+        let expected = [("old", "it has expired"), ("revoked", REVOKED)];
+        assert_eq!(skipped, expected.map(|(id, why)| (id.to_owned(), why)));
+        assert_eq!(missing.names(), ["new"]);
+        assert!(missing.check_portable().is_err(), "it has no public key");
+    }
 }

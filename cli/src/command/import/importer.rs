@@ -1,27 +1,32 @@
 //! Imports SPIRE's federations and entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use mintmark_cli_common::bundle::fetch_foreign_bundle;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::federation::list_domains;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_identity::bundle::{Bundle, JwtAuthority};
 use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_identity::validity::{DurationText, longest_svid_ttl};
+use mintmark_proto::convert::federation::endpoint_from_spire;
 use mintmark_proto::header::EntryOrigin;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
+use mintmark_proto::spire::types;
 use tonic::transport::Channel;
 
-use super::report::ImportReport;
+use super::report::{ImportReport, shortened};
 use super::skip_reasons::entry_skip_reason;
 use super::source::SpireRecords;
 use crate::command::entry::changes::{DesiredEntry, EntryChanges};
 use crate::command::entry::document::EntryDocument;
-use crate::command::entry::{advice, requests};
+use crate::command::entry::{advice, dry_run, lifetimes, requests};
 use crate::command::federation::accept;
 
 /// Adds SPIRE's records to this cluster.
@@ -60,27 +65,36 @@ impl Importer<'_> {
                     "federation with {domain}: SPIRE fetches the bundle from {}",
                     wanted.bundle_endpoint_url
                 )),
-                None if self.dry_run => report.federations.push(domain.clone()),
                 None => {
-                    let made = accept::create(&mut client, wanted.clone(), &self.limited).await?;
+                    let mut made = check_relationship(wanted, own, report);
+                    if made.is_ok() && !self.dry_run {
+                        let call = accept::create(&mut client, wanted.clone(), &self.limited);
+                        made = call.await?.map_err(|status| status.message().to_owned());
+                    }
                     match made {
                         Ok(()) => report.federations.push(domain.clone()),
-                        Err(status) => {
-                            report.record_skipped(
-                                format!("federation with {domain}"),
-                                status.message(),
-                            );
-                        }
+                        Err(why) => report.record_skipped(format!("federation with {domain}"), why),
                     }
                 }
             }
         }
         for bundle in records.bundles_without_endpoint(own) {
             let domain = &bundle.trust_domain;
-            if known.contains_key(domain) {
-                report.unchanged += 1;
+            let served = served_part(bundle, report).map_err(|why| {
+                let what = format!("SPIRE's bundle of {domain} is unusable");
+                Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
+            });
+            if let Some(endpoint) = known.get(domain) {
+                // A bundle that the servers fetch is newer than SPIRE's copy.
+                match endpoint.is_some() || self.has_same_keys(served.ok()).await? {
+                    true => report.unchanged += 1,
+                    false => report.record_conflict(format!(
+                        "bundle of {domain}: SPIRE has other keys; replace it with `mintmark federation accept {domain} --bundle FILE`"
+                    )),
+                }
                 continue;
             }
+            served?;
             if !self.dry_run {
                 let channel = self.channel.clone();
                 accept::put_bundle(bundle.clone(), channel, &self.limited).await?;
@@ -92,6 +106,20 @@ impl Importer<'_> {
             ));
         }
         Ok(())
+    }
+
+    /// Returns true if this cluster's bundle of the same trust domain has the same X.509 and JWT authorities.
+    async fn has_same_keys(&self, theirs: Option<Bundle>) -> Result<bool, Failure> {
+        let Some(theirs) = theirs else {
+            return Ok(false);
+        };
+        let ours = fetch_foreign_bundle(self.channel.clone(), &theirs.trust_domain).await?;
+        let [ours, theirs] = [&ours, &theirs].map(|bundle| {
+            let x509 = bundle.x509.iter().map(|one| one.certificate.as_slice());
+            let jwt = bundle.jwt.iter().map(JwtAuthority::public_key_spki);
+            BTreeSet::from_iter(x509.chain(jwt))
+        });
+        Ok(ours == theirs)
     }
 
     /// Imports SPIRE's registration entries.
@@ -143,25 +171,98 @@ impl Importer<'_> {
             ));
         }
         let new = changes.create.into_iter().map(|one| one.entry);
-        // The servers refuse these too, but a dry run does not ask them.
+        // The servers would refuse these, and fail the import.
         let (new, admins): (Vec<_>, Vec<_>) = new.partition(|one| self.allow_roles || !one.admin);
         for entry in admins {
             let why =
                 "it can administer the cluster: review it, and import again with --allow-roles";
             report.record_skipped(entry.spiffe_id, why);
         }
-        if self.dry_run {
-            advice::print_advice(&new);
-            report.entries = new;
+        if new.is_empty() {
             return Ok(());
         }
-        if !new.is_empty() {
+        if self.dry_run {
+            let checked = dry_run::check(&new, &[], &[], &self.limited).await?;
+            let mut refusals = checked.refusals.into_iter();
+            for entry in &new {
+                match refusals.next().flatten() {
+                    Some(refused) => requests::record_failure(failure, refused),
+                    None => report.entries.push(entry.clone()),
+                }
+            }
+        } else {
             let outcomes = requests::create(&mut client, &new, None, &self.limited).await?;
             report.entries = requests::collect_results(outcomes, &new, "create", failure);
-            advice::print_advice(&report.entries);
         }
+        record_refused(new, report);
+        advice::print_advice(&report.entries);
+        self.note_limited_entries(report).await;
         Ok(())
     }
+
+    /// Notes the imported entries that get less here than they specify. An import may have thousands, so they are counted.
+    async fn note_limited_entries(&self, report: &mut ImportReport) {
+        let mut note = |problem: &str, is_affected: &dyn Fn(&EntryDocument) -> bool| {
+            let affected = report.entries.iter().filter(|entry| is_affected(entry));
+            let ids = Vec::from_iter(affected.map(|entry| entry.spiffe_id.clone()));
+            if !ids.is_empty() {
+                let ids = shortened(&ids);
+                report.notes.push(format!("warning: {problem}: {ids}"));
+            }
+        };
+        let problem = "Mintmark's agents do not serve entries with `store_svid`";
+        note(problem, &|entry| entry.store_svid);
+        if let Some(policy) = lifetimes::fetch_ttl_policy(self.context).await {
+            let longest = longest_svid_ttl(policy.ca);
+            let problem = format!(
+                "SVIDs are valid for at most {}, a sixth of `ttl.ca`, but these entries specify more",
+                DurationText(longest)
+            );
+            note(&problem, &|entry| {
+                u64::from(entry.x509_svid_ttl.max(entry.jwt_svid_ttl)) > longest.as_secs()
+            });
+        }
+    }
+}
+
+/// Reports the requested entries that are not among the imported ones.
+fn record_refused(requested: Vec<EntryDocument>, report: &mut ImportReport) {
+    let key = |entry: &EntryDocument| {
+        let selectors = BTreeSet::from_iter(entry.selector_texts());
+        (entry.spiffe_id.clone(), entry.parent_id.clone(), selectors)
+    };
+    let imported: BTreeSet<_> = report.entries.iter().map(key).collect();
+    for entry in requested {
+        if !imported.contains(&key(&entry)) {
+            report.record_skipped(entry.spiffe_id, "the request failed; see the error");
+        }
+    }
+}
+
+/// Validates a relationship as the servers do, so that a dry run reports the same.
+fn check_relationship(
+    wanted: &types::FederationRelationship,
+    own: &TrustDomain,
+    report: &mut ImportReport,
+) -> Result<(), String> {
+    let domain = TrustDomain::from_id_or_name(&wanted.trust_domain);
+    if domain.map_err(|error| error.to_string())? == *own {
+        return Err("it is this cluster's own trust domain".to_owned());
+    }
+    endpoint_from_spire(wanted, None, None).map_err(|error| error.full_message())?;
+    match &wanted.trust_domain_bundle {
+        Some(bundle) => served_part(bundle, report).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Returns the part of a federated bundle that workloads would receive, and reports the other keys.
+fn served_part(wire: &types::Bundle, report: &mut ImportReport) -> Result<Bundle, String> {
+    let mut bundle = Bundle::try_from(wire).map_err(|error| error.full_message())?;
+    for key in bundle.remove_unportable_keys() {
+        report.record_skipped(format!("a key of {}", wire.trust_domain), key.to_string());
+    }
+    Ok(bundle)
 }
 
 /// Compares parsed URLs, because servers normalize them.

@@ -49,10 +49,10 @@ impl ImportReport {
     }
 
     pub fn print(&self, context: &Context) -> Result<(), Failure> {
-        if context.output.is_machine_readable() {
-            return context.output.print_structured(self);
+        match context.output.is_machine_readable() {
+            true => context.output.print_structured(self)?,
+            false => context.output.print_lines(&self.text())?,
         }
-        context.output.print_lines(&self.text())?;
         for (why, names) in &self.left_out {
             print_note(&format!("not taken: {}\n  {why}", shortened(names)));
         }
@@ -103,7 +103,8 @@ impl ImportReport {
     }
 }
 
-fn shortened(names: &[String]) -> String {
+/// Lists the first few names, and counts the others.
+pub fn shortened(names: &[String]) -> String {
     let first = names.iter().take(NAMED_MAX).cloned();
     let first = first.collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAMED_MAX) {

@@ -3,6 +3,7 @@
 //! A file may have a byte order mark, Windows line endings and any number of JSON documents. Every document is either
 //! parsed or reported in an error; none is silently ignored.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -23,12 +24,14 @@ use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
 use mintmark_proto::spire::types::federation_relationship::BundleEndpointProfile;
 use mintmark_runtime::dial::DialTarget;
+use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::grpc::create_channel;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use tonic::transport::Channel;
 
+use super::report::ImportReport;
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::field_formats::{deserialize_number, null_as_default};
 use crate::command::entry::requests;
@@ -42,6 +45,10 @@ pub struct SpireRecords {
     /// Bundles of its own and of federated trust domains.
     pub bundles: Vec<types::Bundle>,
     pub relationships: Vec<types::FederationRelationship>,
+    /// The unusable keys of bundle documents, each with the reason.
+    pub skipped_keys: Vec<(String, String)>,
+    /// The lists whose last page in the files announces another one.
+    pub incomplete_lists: BTreeSet<&'static str>,
 }
 
 impl SpireRecords {
@@ -61,6 +68,24 @@ impl SpireRecords {
     pub fn bundle_of(&self, domain: &TrustDomain) -> Option<&types::Bundle> {
         let mut bundles = self.bundles.iter();
         bundles.find(|bundle| bundle.trust_domain == domain.as_str())
+    }
+
+    /// Reports the parts of the input that no later step sees.
+    pub fn report_omissions(&self, own: &TrustDomain, report: &mut ImportReport) {
+        for (key, reason) in &self.skipped_keys {
+            report.record_skipped(key, reason);
+        }
+        let first = self.bundle_of(own);
+        let bundles = self.bundles.iter();
+        let mut of_own = bundles.filter(|bundle| bundle.trust_domain == own.as_str());
+        if of_own.any(|bundle| Some(bundle) != first) {
+            let why = "only the first one is read: import each in a run of its own";
+            report.record_skipped(format!("further bundles of {own}"), why);
+        }
+        for list in &self.incomplete_lists {
+            let why = "the file ends with a `next_page_token`: export the remaining pages too";
+            report.record_skipped(format!("further {list}"), why);
+        }
     }
 
     /// Returns the foreign bundles for which SPIRE reports no endpoint.
@@ -87,6 +112,13 @@ impl SpireRecords {
         };
         let lists = ["entries", "bundles", "federation_relationships"];
         if lists.iter().any(|name| fields.contains_key(*name)) {
+            let token = fields.get("next_page_token").and_then(Value::as_str);
+            for list in lists.into_iter().filter(|name| fields.contains_key(*name)) {
+                match token.is_some_and(|token| !token.is_empty()) {
+                    true => self.incomplete_lists.insert(list),
+                    false => self.incomplete_lists.remove(list),
+                };
+            }
             for (name, value) in fields {
                 match name.as_str() {
                     "entries" => self.entries.extend(read::<Vec<EntryDocument>>(value)?),
@@ -98,7 +130,6 @@ impl SpireRecords {
                         let all = read::<Vec<RelationshipRecord>>(value)?;
                         self.relationships.extend(all.into_iter().map(Into::into));
                     }
-                    // Ignore the pagination token.
                     "next_page_token" => {}
                     other => return Err(format!("there is a field `{other}` beside a list")),
                 }
@@ -115,7 +146,7 @@ impl SpireRecords {
             let bundle: BundleRecord = read(Value::Object(fields))?;
             self.bundles.push(bundle.into());
         } else if has("keys") {
-            self.bundles.push(own_document(fields, own)?);
+            self.add_own_document(fields, own)?;
         } else {
             let names: Vec<_> = fields.keys().take(5).cloned().collect();
             let names = names.join(", ");
@@ -125,14 +156,24 @@ impl SpireRecords {
         }
         Ok(())
     }
-}
 
-/// Parses the output of `bundle show -format spiffe`, which names no trust domain. Only its certificates may reveal a partner's.
-fn own_document(fields: Map<String, Value>, own: &TrustDomain) -> Result<types::Bundle, String> {
-    let text = Value::Object(fields).to_string();
-    let read = Bundle::from_document(own, text.as_bytes());
-    let (bundle, _) = read.map_err(|error| error.to_string())?;
-    Ok(bundle_to_spire(&bundle, None))
+    /// Adds the output of `bundle show -format spiffe`, which names no trust domain. Only its certificates may reveal a
+    /// partner's.
+    fn add_own_document(
+        &mut self,
+        fields: Map<String, Value>,
+        own: &TrustDomain,
+    ) -> Result<(), String> {
+        let text = Value::Object(fields).to_string();
+        let read = Bundle::from_document(own, text.as_bytes());
+        let (bundle, skipped) = read.map_err(|error| error.to_string())?;
+        self.bundles.push(bundle_to_spire(&bundle, None));
+        self.skipped_keys.extend(skipped.iter().map(|key| {
+            let name = format!("keys[{}] of SPIRE's bundle", key.index);
+            (name, describe_with_causes(&key.reason))
+        }));
+        Ok(())
+    }
 }
 
 fn read<T: DeserializeOwned>(value: Value) -> Result<T, String> {
@@ -147,6 +188,8 @@ struct BundleRecord {
     x509_authorities: Vec<X509Record>,
     #[serde(default, deserialize_with = "null_as_default")]
     jwt_authorities: Vec<JwtRecord>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    wit_authorities: Vec<JwtRecord>,
     #[serde(default, deserialize_with = "deserialize_number")]
     refresh_hint: i64,
 }
@@ -193,6 +236,7 @@ impl From<BundleRecord> for types::Bundle {
     fn from(record: BundleRecord) -> Self {
         let x509 = record.x509_authorities.into_iter();
         let jwt = record.jwt_authorities.into_iter();
+        let wit = record.wit_authorities.into_iter();
         Self {
             trust_domain: record.trust_domain,
             x509_authorities: x509
@@ -203,6 +247,14 @@ impl From<BundleRecord> for types::Bundle {
                 .collect(),
             jwt_authorities: jwt
                 .map(|one| types::JwtKey {
+                    public_key: one.public_key,
+                    key_id: one.key_id,
+                    expires_at: one.expires_at,
+                    tainted: one.tainted,
+                })
+                .collect(),
+            wit_authorities: wit
+                .map(|one| types::WitKey {
                     public_key: one.public_key,
                     key_id: one.key_id,
                     expires_at: one.expires_at,
@@ -333,6 +385,7 @@ pub async fn fetch_from_spire_server(channel: Channel) -> Result<SpireRecords, F
             .collect(),
         bundles: [vec![own], others].concat(),
         relationships: read_relationships(channel).await?,
+        ..SpireRecords::default()
     })
 }
 
@@ -439,6 +492,27 @@ mod tests {
                 Some(BundleEndpointProfile::HttpsSpiffe(_))
             ));
         }
+    }
+
+    #[test]
+    fn unusable_keys_further_bundles_and_missing_pages_are_reported() {
+        let omitted = |text: &str| {
+            let mut report = ImportReport::default();
+            let own = TrustDomain::parse("example.org").unwrap();
+            parse(text).unwrap().report_omissions(&own, &mut report);
+            Vec::from_iter(report.left_out.into_values().flatten())
+        };
+        let document = r#"{"keys":[{"use":"sig"}]}"#;
+        assert_eq!(omitted(document), ["keys[0] of SPIRE's bundle"]);
+        assert_eq!(omitted(&[BUNDLE, BUNDLE].concat()), [""; 0]);
+        let two = [BUNDLE, r#"{"keys":[]}"#].concat();
+        assert_eq!(omitted(&two), ["further bundles of example.org"]);
+        let page = r#"{"entries":[],"next_page_token":"7"}"#;
+        assert_eq!(omitted(page), ["further entries"]);
+        assert_eq!(omitted(&[page, ENTRIES].concat()), [""; 0]);
+        let wit = r#""wit_authorities":[{"public_key":"AQI=","key_id":"w"}]"#;
+        let records = parse(&BUNDLE.replace(r#""wit_authorities":[]"#, wit)).unwrap();
+        assert_eq!(records.bundles[0].wit_authorities[0].key_id, "w");
     }
 
     #[test]
