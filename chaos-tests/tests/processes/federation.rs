@@ -112,7 +112,7 @@ async fn workloads_of_two_trust_domains_talk_until_an_operator_ends_it() {
 }
 
 /// Returns the finding of `doctor` with this ID.
-fn finding(cluster: &DevCluster, id: &str) -> Option<serde_json::Value> {
+pub fn finding(cluster: &DevCluster, id: &str) -> Option<serde_json::Value> {
     let found = cluster.run(&["doctor", "-o", "json"]).stdout;
     let found: Vec<serde_json::Value> = serde_json::from_slice(&found).unwrap();
     found.into_iter().find(|one| one["id"] == id)

@@ -5,6 +5,7 @@ mod audit_disk;
 mod authorities;
 mod cluster;
 pub mod daemon;
+mod entries;
 mod federation;
 mod issuer;
 mod kek_copies;
@@ -13,6 +14,7 @@ pub mod members;
 mod notices;
 mod quorum;
 mod replication;
+mod token_issuers;
 
 use std::path::Path;
 
@@ -61,7 +63,10 @@ pub async fn check_cluster(
     findings.extend(members::member_findings(&status));
     findings.extend(agents::findings(channel.clone(), &status, has_quorum, path, now).await);
     if let Some(settings) = &status.settings {
-        findings.extend(issuer::findings(channel.clone(), settings, &context.host).await);
+        let scanned = entries::scan(channel.clone()).await;
+        findings.extend(entries::ttl_finding(&scanned, settings));
+        let host = &context.host;
+        findings.extend(issuer::findings(channel.clone(), settings, &scanned, host).await);
     }
     // A local read also works without a quorum.
     let asked = Consistency::Local.to_request(wire::ListAuthoritiesRequest {});
@@ -69,6 +74,7 @@ pub async fn check_cluster(
         Ok(listed) => findings.extend(authorities::authority_findings(&listed, &status, now)),
         Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
     }
+    findings.extend(token_issuers::findings(channel.clone()).await);
     findings.extend(federation::findings(channel, now).await);
     notices::add_cluster_notices(
         &mut findings,

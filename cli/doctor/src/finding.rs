@@ -1,6 +1,7 @@
 //! The result of a check, and how results are printed.
 //!
-//! Finding IDs are stable. Following a finding's advice clears it.
+//! Finding IDs are stable. Following a finding's advice clears it. An `ok` finding states only what was observed: a check
+//! that could not run reports `info`, and one that can only detect a fault reports nothing otherwise.
 
 use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
@@ -10,7 +11,7 @@ use mintmark_client::failure::{Exit, Failure};
 use serde::Serialize;
 
 /// Findings that are the same on every server of a cluster.
-const CLUSTER_FINDING_IDS: [&str; 19] = [
+const CLUSTER_FINDING_IDS: [&str; 21] = [
     "emergency",
     "split",
     "compromise",
@@ -30,6 +31,8 @@ const CLUSTER_FINDING_IDS: [&str; 19] = [
     "issuer",
     "jwt-svids",
     "federation",
+    "entry-ttls",
+    "issuer-keys",
 ];
 
 /// Findings about one server whose text differs slightly each time, or by who reports them.
@@ -42,10 +45,10 @@ const MEASURED_FINDING_IDS: [&str; 6] = [
     "vault",
 ];
 
-/// The commands that create a backup.
+/// The commands that create a backup. The key must not be generated on a server.
 pub const BACKUP_INSTRUCTIONS: [&str; 2] = [
-    "recipient=$(mintmark backup keygen backup.key -o name)",
-    "mintmark backup create cluster.backup --recipient $recipient",
+    "mintmark backup keygen backup.key # on your own machine; prints the recipient",
+    "mintmark backup create cluster.backup --recipient RECIPIENT # on a server",
 ];
 
 /// What a finding means for the cluster.

@@ -38,7 +38,7 @@ pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     )?;
     if found.items.len() > limit || found.items.len() == LIMIT_MAX as usize {
         print_note(&format!(
-            "warning: the list ends after {limit} items; --limit accepts up to {LIMIT_MAX}"
+            "warning: the list ends after item {limit}; --limit accepts up to {LIMIT_MAX}"
         ));
     }
     if found.is_partial {

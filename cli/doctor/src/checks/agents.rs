@@ -40,7 +40,7 @@ pub async fn findings(
     let mut there = status.members.iter().filter(|member| !member.silent);
     if there.any(|member| member.health.is_none()) {
         let what = "a server of an older release does not report which agents are connected";
-        return vec![Finding::ok("agents", what)];
+        return vec![Finding::new("agents", Severity::Info, what)];
     }
     let (all, there) = (status.streaming_agents, status.connected_agents);
     let is_missing = |sight: &AgentSight| all > there && is_missing(sight, now);
@@ -49,7 +49,7 @@ pub async fn findings(
         let missing = agents.iter().filter(|sight| is_missing(sight));
         is_slow && (all <= there || missing.count() > NAMED_MAX)
     };
-    let agents = fetch_agents(&channel, is_enough).await;
+    let (agents, is_complete) = fetch_agents(&channel, is_enough).await;
     let shared = DuplicateNodeName::find_among(&agents);
     let shared_names = shared.first().map(|first| {
         let all: Vec<String> = shared
@@ -62,8 +62,21 @@ pub async fn findings(
             )
             .fix(first.fix())
     });
+    let examined = agents.len();
+    let shared_names = shared_names.or_else(|| {
+        let what = format!("only {examined} agents were checked for shared node names");
+        (!is_complete && !is_slow && all > 0)
+            .then(|| Finding::new("agent-names", Severity::Info, what))
+    });
     let missing: Vec<AgentSight> = agents.into_iter().filter(is_missing).collect();
-    let connected = finding(all, there, &missing, config_path);
+    let connected = match !is_complete && all > there && missing.is_empty() {
+        true => {
+            let what =
+                format!("{there} of {all} agents are connected; only {examined} were examined");
+            Finding::new("agents", Severity::Info, what)
+        }
+        false => finding(all, there, &missing, config_path),
+    };
     let connected = match has_quorum {
         true => super::limits::qualify_agents_finding(status, connected),
         false => without_quorum(connected),
@@ -71,11 +84,11 @@ pub async fn findings(
     [connected].into_iter().chain(shared_names).collect()
 }
 
-/// Fetches agent presence page by page, until `is_enough` returns true.
+/// Fetches agent presence page by page, until `is_enough` returns true. Also returns whether all agents were examined.
 async fn fetch_agents(
     channel: &Channel,
     is_enough: impl Fn(&[AgentSight]) -> bool,
-) -> Vec<AgentSight> {
+) -> (Vec<AgentSight>, bool) {
     let mut client =
         AgentClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut seen, mut page_token) = (Vec::new(), String::new());
@@ -94,17 +107,20 @@ async fn fetch_agents(
         let Ok(page) = asked.await else { break };
         let agents = page.agents.iter().filter(|agent| !agent.banned);
         let agents = agents.filter_map(|agent| agent.id.as_ref().map(spiffe_id_from_wire));
-        seen.extend(
-            fetch_agent_presence(channel, agents.collect())
-                .await
-                .into_values(),
-        );
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
+        let agents: Vec<String> = agents.collect();
+        let has_agents = !agents.is_empty();
+        let located = fetch_agent_presence(channel, agents).await;
+        // The query failed.
+        if has_agents && located.is_empty() {
             break;
         }
+        seen.extend(located.into_values());
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return (seen, true);
+        }
     }
-    seen
+    (seen, false)
 }
 
 fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {

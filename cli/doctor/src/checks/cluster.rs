@@ -11,7 +11,7 @@ use mintmark_proto::mintmark::state::v1::WitnessMode;
 
 use super::daemon::release_finding;
 use super::members;
-use crate::finding::{BACKUP_INSTRUCTIONS, Finding, Severity};
+use crate::finding::{Finding, Severity};
 
 /// A lower open-file limit is too small for the agents of a medium-sized cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
@@ -28,19 +28,24 @@ pub fn cluster_findings(
     restart_command: &str,
     kek_location_hint: &str,
 ) -> Vec<Finding> {
-    vec![
-        clock(status),
-        vault(status, kek_location_hint),
+    let findings = [
+        Some(clock(status)),
+        Some(vault(status, kek_location_hint)),
         states(status),
-        backup(status, now),
+        Some(backup(status, now)),
         restore(status),
-        witnesses(status),
-        compromise(status),
-        pins(status),
-        release_finding(DaemonRole::Server, &status.version, restart_command),
-        upgrade(status),
+        Some(witnesses(status)),
+        Some(compromise(status)),
+        Some(pins(status)),
+        Some(release_finding(
+            DaemonRole::Server,
+            &status.version,
+            restart_command,
+        )),
+        Some(upgrade(status)),
         open_files(status, restart_command),
-    ]
+    ];
+    findings.into_iter().flatten().collect()
 }
 
 fn clock(status: &Status) -> Finding {
@@ -60,8 +65,12 @@ fn clock(status: &Status) -> Finding {
         let what = "there is no other server to compare the clock with";
         return Finding::new("clock", Severity::Info, what);
     }
+    if status.clock != "good" {
+        let what = "the clock has not been compared with those of the other servers";
+        return Finding::new("clock", Severity::Info, what);
+    }
     let what = format!(
-        "the clock is accurate to within {} ms",
+        "the clock is {} ms from the median of the servers' clocks",
         status.clock_offset_ms.abs()
     );
     Finding::ok("clock", what)
@@ -76,14 +85,17 @@ fn vault(status: &Status, key: &str) -> Finding {
     members::sealed_vault_finding(own.and_then(|own| own.health.as_ref()), key)
 }
 
-fn states(status: &Status) -> Finding {
+fn states(status: &Status) -> Option<Finding> {
     if status.differing_members == 0 {
-        return Finding::ok("states", "the servers agree on the state");
+        let reachable = status.members.iter().filter(|member| !member.silent);
+        let what = "no reachable server has reported a different state";
+        return (reachable.count() > 1).then(|| Finding::ok("states", what));
     }
     let what = format!("the state of {} servers differs", status.differing_members);
-    Finding::new("states", Severity::Critical, what)
+    let finding = Finding::new("states", Severity::Critical, what)
         .with_reason("a server's data was modified externally, or its disk is faulty")
-        .fix("mintmark help MM-1012")
+        .fix("mintmark help MM-1012");
+    Some(finding)
 }
 
 fn backup(status: &Status, now: Timestamp) -> Finding {
@@ -95,19 +107,18 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
     };
     Finding::new("backup", Severity::Warning, what)
         .with_reason("if the disks of all servers are lost, so are the authorities, the entries and the audit log")
-        .fix(format!(
-            "{} # and keep backup.key away from the servers",
-            BACKUP_INSTRUCTIONS.join(" && ")
-        ))
+        .fix(
+            "on your own machine, run `mintmark backup keygen backup.key`; then on a server, with the recipient that it \
+             prints, `mintmark backup create cluster.backup --recipient RECIPIENT`",
+        )
 }
 
-fn restore(status: &Status) -> Finding {
-    let Some(hold) = &status.hold else {
-        return Finding::ok("restore", "no rollback of the servers' data was detected");
-    };
+/// Never passes: the servers notice a reverted disk only when an agent presents an SVID that they have no record of.
+fn restore(status: &Status) -> Option<Finding> {
+    let hold = status.hold.as_ref()?;
     let since = Timestamp::from_unix_millis(hold.since_ms);
     let what = format!("nothing has been issued since {since}");
-    Finding::new("restore", Severity::Critical, what)
+    let finding = Finding::new("restore", Severity::Critical, what)
         .with_reason(
             "agents have SVIDs of which the servers have no record, as after a restore of their disks",
         )
@@ -115,7 +126,8 @@ fn restore(status: &Status) -> Finding {
             "if you restored an older copy on purpose, run `mintmark cluster confirm-restore --audit FILE` with a copy of \
              the audit log, or `mintmark cluster confirm-restore --accept-lost-denials` without one; if not, see \
              `mintmark help MM-1325`",
-        )
+        );
+    Some(finding)
 }
 
 fn compromise(status: &Status) -> Finding {
@@ -200,6 +212,11 @@ fn witnesses(status: &Status) -> Finding {
             .with_reason(why)
             .fix(WITNESS_ADVICE);
     }
+    let has_not_cosigned = found.witnesses.iter().any(|it| it.cosigned_at_ms == 0);
+    if has_not_cosigned || found.witnesses.is_empty() {
+        let what = "not every witness has cosigned the audit log yet";
+        return Finding::new("witnesses", Severity::Info, what);
+    }
     Finding::ok("witnesses", "the witnesses cosign the audit log")
 }
 
@@ -214,7 +231,7 @@ fn has_quorum(witnesses: &Witnesses) -> bool {
 
 fn pins(status: &Status) -> Finding {
     let Some(first) = status.outdated_pins.first() else {
-        return Finding::ok("pins", "every agent's configuration has the right pin");
+        return Finding::ok("pins", "no agent has reported an outdated pin");
     };
     let more = match status.outdated_pins.len() {
         1 => String::new(),
@@ -244,18 +261,20 @@ fn upgrade(status: &Status) -> Finding {
     }
 }
 
-fn open_files(status: &Status, restart: &str) -> Finding {
-    let limit = status.open_files_max;
+fn open_files(status: &Status, restart: &str) -> Option<Finding> {
     // Older servers do not report the limit.
-    if limit == 0 || limit >= OPEN_FILES_MIN {
-        return Finding::ok("open-files", "the server may open enough files");
+    let limit = Some(status.open_files_max).filter(|limit| *limit > 0)?;
+    if limit >= OPEN_FILES_MIN {
+        let what = format!("the server may open {limit} files");
+        return Some(Finding::ok("open-files", what));
     }
     let what = format!("the server may open only {limit} files");
-    Finding::new("open-files", Severity::Warning, what)
+    let finding = Finding::new("open-files", Severity::Warning, what)
         .with_reason("each connection of an agent needs one or two")
         .fix(format!(
             "allow it 65536 (LimitNOFILE= in systemd, `ulimit -n` in a shell), then {restart}"
-        ))
+        ));
+    Some(finding)
 }
 
 #[cfg(test)]
@@ -302,6 +321,28 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_nothing_to_say() {
         assert_eq!(found(|_| {}), []);
+    }
+
+    #[test]
+    fn nothing_is_ok_that_was_not_observed() {
+        let mut status = healthy();
+        status.members[1].silent = true;
+        status.members[2].silent = true;
+        status.clock = "unknown".to_owned();
+        status.open_files_max = 0;
+        status.witnesses = Some(Witnesses {
+            settings: Some(WitnessSettings {
+                mode: WitnessMode::Observe.into(),
+                ..WitnessSettings::default()
+            }),
+            witnesses: vec![WitnessReport::default()],
+            ..Witnesses::default()
+        });
+        for finding in cluster_findings(&status, Timestamp::from_unix_millis(2_000), "", "") {
+            let untried = ["restore", "states", "clock", "open-files", "witnesses"];
+            let is_claimed = untried.contains(&finding.id) && finding.severity == Severity::Ok;
+            assert!(!is_claimed, "{finding:?}");
+        }
     }
 
     #[test]

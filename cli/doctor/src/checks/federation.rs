@@ -14,10 +14,15 @@ use crate::finding::{Finding, Severity};
 /// How long an endpoint may be unreachable before that is a warning. It may just be restarting.
 const OUTAGE_MAX: Duration = Duration::from_mins(10);
 
-/// Returns the findings for all federated trust domains. Servers of older releases report none.
+/// Returns the findings for all federated trust domains.
 pub async fn findings(channel: Channel, now: Timestamp) -> Vec<Finding> {
-    let domains = list_domains(channel, Consistency::Local).await;
-    let domains = domains.unwrap_or_default();
+    let domains = match list_domains(channel, Consistency::Local).await {
+        Ok(domains) => domains,
+        Err(failure) => {
+            let what = format!("federations were not checked: {}", failure.reason());
+            return vec![Finding::new("federation", Severity::Info, what)];
+        }
+    };
     let check = |domain| [fetch_finding(domain, now), keys_finding(domain)];
     domains.iter().flat_map(check).flatten().collect()
 }

@@ -9,12 +9,9 @@ use http::StatusCode;
 use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::oidc::GOOGLE_SUBJECT_BYTES_MAX;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
-use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_governance::openid::{DISCOVERY_PATH, IssuerError, OpenIdKeySet, check_issuer};
 use mintmark_identity::bundle::Bundle;
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
-use mintmark_proto::spire::entry::ListEntriesRequest;
-use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_runtime::http::address::WebAddress;
@@ -23,6 +20,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 
+use super::entries::ScannedEntries;
 use crate::finding::{Finding, Severity};
 
 /// IDs of the findings about the issuer and about the tokens.
@@ -34,9 +32,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
 /// Tokens with a longer TTL are worth stealing, and no service needs them.
 const TOKEN_LIFE_MAX: u64 = 3_600;
-/// Page size and page limit for scanning entries.
-const PAGE_SIZE: i32 = 1_000;
-const PAGES_MAX: usize = 10;
 
 /// The fields of the discovery document that are checked.
 #[derive(Debug, Deserialize)]
@@ -56,18 +51,25 @@ struct Key {
 }
 
 /// Returns the findings, or none if the cluster has no issuer.
-pub async fn findings(channel: Channel, settings: &Settings, host: &Host) -> Vec<Finding> {
+pub async fn findings(
+    channel: Channel,
+    settings: &Settings,
+    scanned: &ScannedEntries,
+    host: &Host,
+) -> Vec<Finding> {
     if settings.jwt_issuer.is_empty() {
         return Vec::new();
     }
     let mut findings = vec![match check_issuer(&settings.jwt_issuer) {
-        Ok(()) => served(channel.clone(), &settings.jwt_issuer, host).await,
+        Ok(()) => served(channel, &settings.jwt_issuer, host).await,
         Err(problem) => refused_by_some(&settings.jwt_issuer, problem),
     }];
-    findings.push(match token_finding(settings) {
-        Some(finding) => finding,
-        None => subject_finding(&longest_subject(channel).await),
-    });
+    let tokens = token_finding(settings);
+    let tokens = tokens.unwrap_or_else(|| subject_finding(&longest_subject(scanned)));
+    // The entries that were not read may have longer IDs.
+    if tokens.severity > Severity::Ok || scanned.interruption.is_none() {
+        findings.push(tokens);
+    }
     findings
 }
 
@@ -87,7 +89,7 @@ async fn served(channel: Channel, issuer: &str, host: &Host) -> Finding {
     match found {
         Ok(()) => Finding::ok(
             ISSUER_FINDING_ID,
-            format!("external services can fetch the keys at {issuer}"),
+            format!("this machine fetched the current keys from {issuer}"),
         ),
         Err((what, fix)) => Finding::new(ISSUER_FINDING_ID, Severity::Warning, what)
             .with_reason("external services that trust this issuer cannot verify JWT-SVIDs")
@@ -176,7 +178,7 @@ fn subject_finding(longest: &str) -> Finding {
     if length <= GOOGLE_SUBJECT_BYTES_MAX {
         return Finding::ok(
             TOKENS_FINDING_ID,
-            "the settings are compatible with external services",
+            "the signing keys, the TTL and the length of the IDs are within the known limits of external services",
         );
     }
     let what = format!("{longest} has {length} bytes");
@@ -188,34 +190,10 @@ fn subject_finding(longest: &str) -> Finding {
 }
 
 /// Returns the longest SPIFFE ID among the scanned entries.
-async fn longest_subject(channel: Channel) -> String {
-    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let (mut longest, mut page_token) = (String::new(), String::new());
-    for _ in 0..PAGES_MAX {
-        let asked = ListEntriesRequest {
-            page_size: PAGE_SIZE,
-            page_token,
-            ..ListEntriesRequest::default()
-        };
-        let Ok(page) = client.list_entries(asked).await else {
-            break;
-        };
-        let page = page.into_inner();
-        let ids = page
-            .entries
-            .iter()
-            .filter_map(|entry| entry.spiffe_id.as_ref());
-        longest = ids
-            .map(spiffe_id_from_wire)
-            .chain([longest])
-            .max_by_key(String::len)
-            .unwrap_or_default();
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    longest
+fn longest_subject(scanned: &ScannedEntries) -> String {
+    let entries = scanned.entries.iter();
+    let ids = entries.filter_map(|entry| entry.spiffe_id.as_ref().map(spiffe_id_from_wire));
+    ids.max_by_key(String::len).unwrap_or_default()
 }
 
 #[cfg(test)]
