@@ -7,14 +7,11 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use mintmark_cli_common::time_format::parse_unix_time;
+use mintmark_cli_common::time_format::{SECONDS_MAX, parse_unix_time};
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::DurationText;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
-
-/// 9999-12-31T23:59:59Z. Larger values are assumed to be in milliseconds.
-const SECONDS_MAX: i64 = 253_402_300_799;
 
 /// Treats a null field as absent.
 pub fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
@@ -88,13 +85,18 @@ impl<'de> Deserialize<'de> for ExpiryTime {
         }
         match Option::deserialize(deserializer)? {
             None => Ok(Self(0)),
-            Some(Form::Seconds(seconds)) => Ok(Self(seconds)),
-            Some(Form::Text(text)) => text.parse().map_err(|error| {
+            // An export can have such a value, and must still apply. `describe_problem` rejects it in a change.
+            Some(Form::Seconds(seconds)) if seconds > SECONDS_MAX => Ok(Self(seconds)),
+            Some(Form::Seconds(number)) => number.to_string().parse().map_err(D::Error::custom),
+            Some(Form::Text(text)) => text.parse().or_else(|error| {
+                if let Some(seconds) = text.parse::<i64>().ok().filter(|one| *one > SECONDS_MAX) {
+                    return Ok(Self(seconds));
+                }
                 if text.parse::<DurationText>().is_ok() {
                     let what = "a file needs a time, such as 2027-01-31: a duration would begin anew each time";
-                    return D::Error::custom(what);
+                    return Err(D::Error::custom(what));
                 }
-                D::Error::custom(error)
+                Err(D::Error::custom(error))
             }),
         }
     }

@@ -26,10 +26,10 @@ impl FromStr for EndTime {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.parse() {
-            Ok(ExpiryArg::At(ExpiryTime(..=0))) | Err(_) => Err(format!(
+            Ok(ExpiryArg::At(ExpiryTime(..=0))) => Err(format!(
                 "{text:?} is not a time to end at: write 8h, 90d, 2027-01-31 or 2027-01-31T18:00:00Z"
             )),
-            Ok(end) => Ok(Self(end)),
+            end => end.map(Self),
         }
     }
 }
@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(end("90d"), Ok(1_000 + 90 * 86_400));
         assert_eq!(end("2027-01-31"), Ok(1_801_353_600));
         assert_eq!(end("2027-01-31T00:00:01Z"), Ok(1_801_353_601));
-        for wrong in ["", "0", "soon", "8 hours ago"] {
+        for wrong in ["", "0", "3600", "soon", "8 hours ago"] {
             assert!(end(wrong).is_err(), "{wrong}");
         }
     }
