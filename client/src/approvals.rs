@@ -19,12 +19,14 @@ use tonic::{Request, Response, Status};
 use crate::connect::{RESPONSE_BYTES_MAX, send_request};
 use crate::context::ClientContext;
 use crate::failure::{Exit, Failure};
-use crate::notice::print_note;
+use crate::notice::{print_note, to_one_line};
 use crate::time_format::format_unix_millis;
 
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum consecutive polling failures. A cluster that loses its leader recovers in less time.
 const FAILURES_MAX: u32 = 60;
+/// Polls between two checks for obstacles, which cost the server a copy of its state.
+const POLLS_PER_CHECK: u32 = 150;
 /// Error code for changes that wait for approval.
 pub const PENDING: &str = "MM-3833";
 
@@ -71,6 +73,10 @@ pub async fn send_with_approval_status<Q: Clone, A>(
         let answer = send_request(operation, answer).await;
         match needed {
             Some(id) if context.args.approval.no_wait => {
+                Box::pin(fetch_obstacles(&id, context))
+                    .await
+                    .iter()
+                    .for_each(warn_about_obstacle);
                 let what = format!("cannot {operation} until the request is approved");
                 return Err(Failure::new(PENDING, Exit::Unhealthy, what).with_reason(id));
             }
@@ -119,12 +125,46 @@ pub async fn get_request(
     })
 }
 
+/// Asks why a request cannot succeed, or each request if `id` is empty. This is advisory, so failures are no errors.
+pub async fn fetch_obstacles(id: &str, context: &ClientContext) -> Vec<wire::Obstacle> {
+    let Ok(mut client) = connect_approvals(context).await else {
+        return Vec::new();
+    };
+    match client
+        .check_requests(wire::CheckRequestsRequest { id: id.to_owned() })
+        .await
+    {
+        Ok(response) => response.into_inner().obstacles,
+        // Servers of 0.3 cannot tell.
+        Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
+        Err(status) => {
+            print_note(&format!(
+                "warning: cannot check whether requests can succeed: {}",
+                to_one_line(status.message())
+            ));
+            Vec::new()
+        }
+    }
+}
+
+pub fn warn_about_obstacle(obstacle: &wire::Obstacle) {
+    let wire::Obstacle {
+        request_id,
+        problem,
+        next_step,
+    } = obstacle;
+    print_note(&to_one_line(&format!(
+        "warning: request {request_id} cannot succeed: {problem}. Next: {next_step}"
+    )));
+}
+
 /// Waits until a request is no longer open, whatever the outcome.
 pub async fn wait_for_approval(
     id: &str,
     context: &ClientContext,
 ) -> Result<ActionRequest, Failure> {
     let (mut failures, mut told) = (0, None);
+    let (mut polls, mut obstacles) = (0_u32, Vec::new());
     loop {
         match get_request(id, context).await {
             Ok(answer) => {
@@ -140,6 +180,15 @@ pub async fn wait_for_approval(
                     print_note(&format!("approved by {approvals} of {needed}"));
                 }
                 (told, failures) = (Some(approvals), 0);
+                if polls.is_multiple_of(POLLS_PER_CHECK) {
+                    let found = Box::pin(fetch_obstacles(id, context)).await;
+                    found
+                        .iter()
+                        .filter(|one| !obstacles.contains(*one))
+                        .for_each(warn_about_obstacle);
+                    obstacles = found;
+                }
+                polls = polls.saturating_add(1);
             }
             Err(failure) if failure.exit() == Exit::Denied || failures >= FAILURES_MAX => {
                 let what = format!("cannot determine the outcome of request {id}");

@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_client::approvals::{
-    APPROVAL_POLL_INTERVAL, connect_approvals, get_request, wait_for_approval,
+    APPROVAL_POLL_INTERVAL, connect_approvals, fetch_obstacles, get_request, wait_for_approval,
+    warn_about_obstacle,
 };
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
@@ -30,7 +31,7 @@ use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::state::v1::Role;
 
-use self::description::{describe, state_name, words};
+use self::description::{describe, describe_checked, state_name, words};
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
 use super::login;
@@ -134,7 +135,13 @@ pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failu
         RequestCommand::List { all } => list(all, context).await,
         RequestCommand::Show(RequestArg { id }) => {
             let found = get_request(&id, context).await?;
-            show(&found.request.unwrap_or_default(), context)
+            let (request, obstacles) = (
+                found.request.unwrap_or_default(),
+                fetch_obstacles(&id, context).await,
+            );
+            context
+                .output
+                .print_record(&describe_checked(&request, &obstacles))
         }
         RequestCommand::Approve(args) => approve(&args, context).await,
         RequestCommand::Deny(RequestArg { id }) => {
@@ -176,9 +183,13 @@ pub async fn fetch_requests(all: bool, context: &Context) -> Result<Vec<ActionRe
 
 async fn list(all: bool, context: &Context) -> Result<(), Failure> {
     let requests = fetch_requests(all, context).await?;
-    context
-        .output
-        .print_records(requests.iter().map(describe), "requests")
+    let obstacles = fetch_obstacles("", context).await;
+    let records = requests.iter().map(|one| describe_checked(one, &obstacles));
+    context.output.print_records(records, "requests")?;
+    if !context.output.is_machine_readable() {
+        obstacles.iter().for_each(warn_about_obstacle);
+    }
+    Ok(())
 }
 
 async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
@@ -186,6 +197,10 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     let request = found.request.unwrap_or_default();
     let cluster = found.context.unwrap_or_default();
     let action = words(&request)?;
+    fetch_obstacles(&request.id, context)
+        .await
+        .iter()
+        .for_each(warn_about_obstacle);
     if args.authenticator || found.demands_authenticators {
         return approve_in_browser(&found.page, &request, &action, args, context).await;
     }

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mintmark_cli_common::context::Context;
+use mintmark_client::approvals::{fetch_obstacles, warn_about_obstacle};
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_governance::grant::Grant;
@@ -58,6 +60,22 @@ pub fn mark(changes: &mut [Change], requests: &BTreeMap<String, String>) {
             "warning: your open request {id} has a change that these files do not ask for. If it is outdated, withdraw it: \
              `mintmark request deny {id}`"
         ));
+    }
+}
+
+/// Warns about the requests that these changes wait for, if they cannot succeed.
+pub async fn warn_about_obstacles(changes: &[Change], context: &Context) {
+    let ids = changes.iter().filter_map(|one| match &one.status {
+        Status::Pending(id) => Some(id),
+        _ => None,
+    });
+    let ids: BTreeSet<_> = ids.collect();
+    if !ids.is_empty() {
+        let obstacles = fetch_obstacles("", context).await;
+        obstacles
+            .iter()
+            .filter(|one| ids.contains(&one.request_id))
+            .for_each(warn_about_obstacle);
     }
 }
 

@@ -5,8 +5,8 @@ use mintmark_cli_common::record;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::to_one_line;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
-use mintmark_proto::mintmark::approval::v1::ActionRequest;
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
+use mintmark_proto::mintmark::approval::v1::{ActionRequest, Obstacle};
 use mintmark_queries::request_text::describe_request;
 
 pub fn describe(request: &ActionRequest) -> Record {
@@ -43,6 +43,15 @@ pub fn describe(request: &ActionRequest) -> Record {
         "ended_by": request.ended_by => omit_empty, optional_label("denied by");
         "emergency": request.emergency;
     }
+}
+
+/// Describes a request, and why it cannot succeed if one of the obstacles is its own.
+pub fn describe_checked(request: &ActionRequest, obstacles: &[Obstacle]) -> Record {
+    let own = obstacles.iter().find(|one| one.request_id == request.id);
+    describe(request).and(record! {
+        "obstacle": own.map(|one| to_one_line(&one.problem)) => optional, optional_label("cannot succeed");
+        "next_step": own.map(|one| to_one_line(&one.next_step)) => optional, optional_label("next");
+    })
 }
 
 /// Summarizes an action for a table cell. Entry changes need their second line to be meaningful, and settings and
