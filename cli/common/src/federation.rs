@@ -1,14 +1,19 @@
 //! Lists federated trust domains and names federation partners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
+use mintmark_client::notice::print_note;
+use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
 use mintmark_proto::mintmark::state::v1::BundlePoller;
+use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
+
+use crate::bundle::fetch_bundle;
 
 /// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 1_000;
@@ -42,6 +47,63 @@ pub async fn list_domains(
         }
     }
     Ok(domains.into_values().collect())
+}
+
+/// Returns the names of the federated trust domains, unless the caller cannot list them.
+pub async fn federated_names(channel: Channel) -> Option<Vec<String>> {
+    let domains = list_domains(channel, Consistency::default()).await.ok()?;
+    Some(domains.into_iter().map(|one| one.trust_domain).collect())
+}
+
+/// Returns the next step for a trust domain that the cluster does not federate with.
+pub async fn suggest_domain(channel: Channel, name: &str) -> String {
+    suggestion(name, &federated_names(channel).await.unwrap_or_default())
+}
+
+fn suggestion(name: &str, known: &[String]) -> String {
+    match closest_word(name, known).filter(|near| *near != name) {
+        Some(near) => format!("did you mean {near}?"),
+        None => "see `mintmark federation list`".to_owned(),
+    }
+}
+
+/// Warns about trust domains that are not in `known`. They are no error, because the federation may follow later.
+pub fn warn_about_unknown_domains<'a>(names: impl Iterator<Item = &'a String>, known: &[String]) {
+    let names: BTreeSet<&str> = names
+        .map(|name| name.trim_start_matches("spiffe://"))
+        .collect();
+    for name in names
+        .into_iter()
+        .filter(|name| !known.iter().any(|one| one == name))
+    {
+        print_note(&format!(
+            "warning: there is no federation with {name}, so workloads get no bundle for it: {}",
+            suggestion(name, known)
+        ));
+    }
+}
+
+/// Warns about SPIFFE IDs of another trust domain, for a search that can only find the cluster's own.
+pub async fn warn_about_foreign_ids(channel: Channel, ids: &[Option<&str>]) {
+    let ids: Vec<_> = ids
+        .iter()
+        .filter_map(|id| SpiffeId::parse((*id)?).ok())
+        .collect();
+    if ids.is_empty() {
+        return;
+    }
+    let Ok(own) = fetch_bundle(channel)
+        .await
+        .map(|bundle| bundle.trust_domain)
+    else {
+        return;
+    };
+    for id in ids.iter().filter(|id| !id.is_member_of(&own)) {
+        print_note(&format!(
+            "warning: {id} is not in the cluster's trust domain: did you mean spiffe://{own}{}?",
+            id.path()
+        ));
+    }
 }
 
 /// Names the federated trust domains and the clients of the bundle endpoint, if there are any.

@@ -6,6 +6,7 @@ mod access;
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::explain::{ExplainSubject, Explanation, explain};
+use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
 use mintmark_client::failure::Failure;
@@ -74,6 +75,8 @@ impl From<ExplainArgs> for ExplainSubject {
 
 pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
     if let Some(id) = &args.who_can_obtain {
+        let channel = context.args.connect_server(&context.host).await?;
+        warn_about_foreign_ids(channel, &[Some(id.as_str())]).await;
         return access::run(AccessTarget::SpiffeId(id.to_string()), context).await;
     }
     if let Some(name) = &args.secret {

@@ -4,6 +4,7 @@ mod setup;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::{federated_names, warn_about_unknown_domains};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
@@ -197,6 +198,12 @@ async fn list(client: &mut Client) -> Result<wire::ListClustersResponse, Failure
 
 async fn connect(args: &ConnectArgs, mut client: Client, context: &Context) -> Result<(), Failure> {
     let (cluster, listed) = (Some(args.cluster()), list(&mut client).await?);
+    if !args.federates_with.is_empty()
+        && let Some(known) =
+            federated_names(context.args.connect_server(&context.host).await?).await
+    {
+        warn_about_unknown_domains(args.federates_with.iter(), &known);
+    }
     let name = &args.name;
     let info = match listed.clusters.iter().find(|info| name_of(info) == name) {
         Some(known) if known.cluster == cluster => known.clone(),

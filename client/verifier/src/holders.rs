@@ -110,8 +110,9 @@ pub async fn may_be_incomplete(
             limit: REFUSALS_MAX,
             ..wire::SearchRequest::default()
         };
-        let mut is_seen = false;
+        let (mut is_seen, mut examined) = (false, 0_u64);
         search_leaves(client.clone(), query, consistency, |leaf| {
+            examined = examined.saturating_add(1);
             if !is_seen && leaf.decision != DECISION_DENIED {
                 is_seen = true;
                 is_incomplete |= !leaf.erased_sha256.is_empty();
@@ -119,6 +120,8 @@ pub async fn may_be_incomplete(
             Ok(())
         })
         .await?;
+        // Denials filled the whole result, so the first issued SVID was not examined.
+        is_incomplete |= !is_seen && examined == REFUSALS_MAX;
     }
     Ok(is_incomplete)
 }

@@ -73,6 +73,14 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     }
     let (source, verifier) = args.log_args.open_log(context).await?;
     let (range, mut files) = collect_period(&source, &verifier, since..until).await?;
+    if range.start == 0 {
+        print_note(
+            "warning: the period starts before the first audit event, so the file has no evidence for that earlier time",
+        );
+    }
+    if until > now && args.incident.is_none() {
+        print_note("warning: the period has not ended, so the file covers it only until now");
+    }
     add_bundle_and_config(&args, &mut files, context).await?;
     let incident = args
         .incident

@@ -2,11 +2,12 @@
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::consistency::ConsistencyArgs;
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
-use mintmark_events::action::is_action_pattern;
+use mintmark_events::action::{is_action_pattern, unknown_action};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves_with_notice};
@@ -97,7 +98,11 @@ impl ListArgs {
             since_ms: time(self.since),
             until_ms: time(self.until),
             held_at_ms: 0,
-            limit: self.limit.or(self.latest).unwrap_or_default(),
+            // One more shows whether the list is complete.
+            limit: self
+                .limit
+                .or(self.latest)
+                .map_or(0, |limit| limit.saturating_add(1)),
             from_end: self.latest.is_some(),
         }
     }
@@ -105,10 +110,25 @@ impl ListArgs {
 
 pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(), Failure> {
     let query = args.query(context.now());
-    let mut found = false;
+    if args.until.is_some() && query.until_ms <= query.since_ms {
+        let [since, until] = [query.since_ms, query.until_ms].map(Timestamp::from_unix_millis);
+        return Err(Failure::new(
+            "MM-3532",
+            Exit::Usage,
+            format!("{until} is not after {since}"),
+        ));
+    }
+    for problem in args.actions.iter().filter_map(|one| unknown_action(one)) {
+        print_note(&format!("warning: {problem}"));
+    }
+    let limit = args.limit.or(args.latest).unwrap_or(u64::MAX);
+    let mut found = 0_u64;
     let mut latest = Vec::new();
     let print = |leaf: wire::Leaf| {
-        found = true;
+        found = found.saturating_add(1);
+        if found > limit {
+            return Ok(());
+        }
         if args.latest.is_some() {
             latest.push(leaf);
             return Ok(());
@@ -126,8 +146,16 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     for leaf in latest.into_iter().rev() {
         leaf::print_leaf(leaf, context.output)?;
     }
-    if !found {
+    if found > limit {
+        print_note(&format!(
+            "more than {limit} events match: raise the limit to see them"
+        ));
+    }
+    if found == 0 {
         print_note("no leaf matches");
+        let channel = context.args.connect_server(&context.host).await?;
+        let ids = [&args.spiffe_id, &args.agent, &args.actor].map(Option::as_deref);
+        warn_about_foreign_ids(channel, &ids).await;
     }
     Ok(())
 }

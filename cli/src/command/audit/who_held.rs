@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::time_format::DateOrAge;
@@ -62,6 +63,8 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
         print_note(&format!(
             "The log does not name {wanted} at all. `mintmark entry list` shows the IDs that there are."
         ));
+        let channel = context.args.connect_server(&context.host).await?;
+        warn_about_foreign_ids(channel, &[Some(&wanted)]).await;
     }
     if may_be_incomplete(client, at, consistency).await? {
         print_note(
