@@ -62,7 +62,7 @@ without it. `docs/guides/configuration-as-code.md` describes the format, and `mi
 
 Exit codes:
   0 the cluster matches the files      8 changes await approval, or a dry run found differences
-  1 some changes failed                2 the files are invalid, and nothing was changed
+  1 some changes failed, or would      2 the files are invalid, and nothing was changed
 
 Examples:
   mintmark apply -f config --dry-run
@@ -78,7 +78,7 @@ pub struct ApplyArgs {
 /// Arguments of `mintmark diff`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The exit code is 0 if the cluster matches the files, and 8 if it differs.
+The exit code is 0 if the cluster matches the files, 8 if it differs, and 1 if it would refuse a change.
 
 Example:
   mintmark diff -f config --prune")]
@@ -104,7 +104,10 @@ pub async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
 }
 
 pub async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
-    let (mut plan, _) = Box::pin(make_plan(&args.files, context)).await?;
+    let (mut plan, target) = Box::pin(make_plan(&args.files, context)).await?;
+    if plan.refusal.is_none() {
+        Box::pin(execute::rehearse(&mut plan.changes, &target)).await?;
+    }
     report::print(&plan, true, context)?;
     let refusal = plan.refusal.take();
     refusal.map_or_else(|| report::outcome(&plan), Err)
@@ -145,6 +148,7 @@ async fn make_plan<'a>(
     plan.changes
         .sort_by_key(|one| one.is_deletion().then_some(Reverse(one.kind)));
     pending::mark(&mut plan.changes, &requests);
+    pending::warn_about_obstacles(&plan.changes, context).await;
     if plan.unpruned > 0 {
         print_note(&format!(
             "warning: objects that are no longer in the files remain in the cluster ({}). Add --prune to delete them",

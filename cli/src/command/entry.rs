@@ -4,6 +4,7 @@ pub mod advice;
 pub mod apply;
 pub mod changes;
 pub mod document;
+pub mod dry_run;
 pub mod export;
 pub mod field_formats;
 pub mod lifetimes;
@@ -12,6 +13,7 @@ pub mod parents;
 pub mod requests;
 pub mod safeguards;
 pub mod syntax_errors;
+pub mod warnings;
 mod yaml_mistakes;
 
 use std::path::{Path, PathBuf};
@@ -19,6 +21,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::join_token::is_join_token_alias;
 use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
@@ -225,7 +228,17 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
         _ => Vec::new(),
     };
     let channel = context.args.connect_server(&context.host).await?;
-    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut client =
+        EntryClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    if let EntryCommand::List(filter) | EntryCommand::Export(filter) | EntryCommand::Count(filter) =
+        &command
+    {
+        warn_about_foreign_ids(
+            channel,
+            &[filter.spiffe_id.as_deref(), filter.parent_id.as_deref()],
+        )
+        .await;
+    }
     match command {
         EntryCommand::Create(args) => create(&mut client, new, args.file.as_deref(), context).await,
         EntryCommand::Show { id, freshness } => {
@@ -266,9 +279,7 @@ async fn create(
     let outcomes = requests::create(client, &documents, None, context).await?;
     let printed = OneOrList::of(file);
     let made = report(outcomes, &documents, "create", printed, context);
-    lifetimes::warn_about_shortened_ttls(&documents, context).await;
-    parents::warn_about_unknown_parents(&made.entries, context).await;
-    local_selectors::warn_about_unmatched_selectors(&made.entries, context).await;
+    warnings::print_warnings(&made.entries, context).await;
     made.failure
 }
 
@@ -307,10 +318,7 @@ async fn update(
     let outcomes = requests::update(client, entries, mask, context).await;
     let printed = OneOrList::of(args.file.as_deref());
     let changed = report(outcomes, &documents, "update", printed, context);
-    lifetimes::warn_about_shortened_ttls(&documents, context).await;
-    if mask.selectors {
-        local_selectors::warn_about_unmatched_selectors(&changed.entries, context).await;
-    }
+    warnings::print_warnings(&changed.entries, context).await;
     changed.failure
 }
 
@@ -350,7 +358,6 @@ fn report(
             .output
             .print_records(entries.iter().map(EntryDocument::describe), "entries"),
     };
-    advice::print_advice(&entries);
     CommandReport {
         entries,
         failure: shown.and(failure.map_or(Ok(()), Err)),

@@ -473,3 +473,158 @@ fn an_empty_string_clears_a_setting() {
         );
     }
 }
+
+/// Returns the warnings and errors of a run, in any order.
+fn complaints(stderr: &str) -> std::collections::BTreeSet<&str> {
+    stderr
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+        .collect()
+}
+
+#[test]
+fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
+    let cluster = Cluster::start();
+    cluster.write_everything();
+    cluster.run(0, "apply -f config");
+    cluster.sign_in();
+    let files = [
+        entry("long", ", x509_svid_ttl: 100h"),
+        entry("partner", ", federates_with: [partner.tset]"),
+        entry("anyone", "").replace("unix:uid:1", "unix:path:/bin/sh"),
+        entry("mintmark/operator/x", ""),
+        entry("foreign", "").replace("example.org/foreign", "example.com/foreign"),
+    ];
+    let by_policy = entry("root", "").replace("unix:uid:1", "unix:uid:0");
+    for (file, code, flags, expected) in [
+        (
+            files.concat(),
+            2,
+            "",
+            &[
+                "will live",
+                "did you mean partner.test?",
+                "any user",
+                "no agent serves",
+                "example.com",
+                "mintmark/operator/x",
+            ][..],
+        ),
+        (by_policy.clone(), 4, " --context ci", &["policy"]),
+    ] {
+        cluster.write("entries.yaml", format!("entries:\n{file}"));
+        let before = cluster.count("entry list");
+        let (_, dry) = cluster.run(
+            code,
+            &format!("entry apply -f entries.yaml --dry-run{flags}"),
+        );
+        assert_eq!(cluster.count("entry list"), before);
+        assert!(
+            !cluster
+                .run(0, "audit list --denied")
+                .0
+                .contains("example.org/root")
+        );
+        let (_, real) = cluster.run(code, &format!("entry apply -f entries.yaml{flags}"));
+        for text in expected {
+            assert!(
+                dry.contains(text) && real.contains(text),
+                "{text}: {dry}\n{real}"
+            );
+        }
+        if flags.is_empty() {
+            assert_eq!(complaints(&dry), complaints(&real));
+        }
+    }
+    cluster.write("entries.yaml", format!("entries:\n{by_policy}"));
+    for line in [
+        "apply -f entries.yaml --dry-run --context ci",
+        "apply -f entries.yaml --context ci",
+    ] {
+        assert_eq!(cluster.changes(1, line), ["failed create entry"]);
+    }
+
+    cluster.refuses(
+        0,
+        "entry list --spiffe-id spiffe://example.com/web",
+        "did you mean spiffe://example.org/web?",
+    );
+    cluster.refuses(2, "audit list --since 1h --until 2h", "MM-3532");
+    cluster.refuses(0, "audit list --limit 1", "more than 1 events match");
+    cluster.write(
+        "entries.yaml",
+        format!("entries:\n{}", entry("dated", ", expires_at: 21000131")),
+    );
+    assert_eq!(
+        cluster.json(0, "entry apply -f entries.yaml")["created"][0]["expires_at"],
+        4_105_036_800_i64
+    );
+}
+
+#[test]
+fn a_request_that_cannot_succeed_is_flagged_when_it_is_opened_and_shown() {
+    let cluster = Cluster::start();
+    cluster.sign_in();
+    cluster.write(
+        "entries.yaml",
+        format!("entries:\n{}", entry("web", ", id: web")),
+    );
+    cluster.run(0, "apply -f entries.yaml");
+    cluster.run(0, "governance approvals --require 1");
+    cluster.write(
+        "entries.yaml",
+        format!("entries:\n{}", entry("web", ", id: web, admin: true")),
+    );
+    cluster.refuses(
+        8,
+        "apply -f entries.yaml --dry-run --context ci",
+        "need approval",
+    );
+    let shortage = "too few operators can approve it: 0 of the 2 needed";
+    for _ in ["opened", "found again"] {
+        cluster.refuses(8, "apply -f entries.yaml --context ci", shortage);
+    }
+    cluster.refuses(0, "request list", shortage);
+    cluster.run(0, "entry delete web");
+    let id = cluster.json(0, "request list")[0]["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let shown = cluster.json(0, &format!("request show {id}"));
+    assert!(
+        shown["obstacle"]
+            .as_str()
+            .unwrap()
+            .contains("changed or deleted"),
+        "{shown}"
+    );
+    cluster.refuses(
+        2,
+        &format!("request approve {id} --context ci"),
+        "changed or deleted",
+    );
+    let advice = shown["next_step"]
+        .as_str()
+        .unwrap()
+        .split('`')
+        .nth(1)
+        .unwrap();
+    cluster.run(
+        0,
+        &format!("{} --context ci", advice.strip_prefix("mintmark ").unwrap()),
+    );
+    assert_eq!(cluster.count("request list"), 0);
+
+    cluster.write(
+        "entries.yaml",
+        format!(
+            "entries:\n{}",
+            entry("mintmark/operator/x", ", admin: true")
+        ),
+    );
+    cluster.refuses(
+        8,
+        "apply -f entries.yaml --context ci",
+        "the cluster would refuse it",
+    );
+}

@@ -198,6 +198,7 @@ impl LostDenialsArgs {
         let Some(period) = lost_period else {
             return self.print_summary_without_copy(api_key_count, context);
         };
+        note_end_of_copy(period);
         let wants = self.wants(context.now());
         let mut rows = groups(&period.denials(&wants).map_err(log_copy_failure)?, YES);
         for row in &mut rows {
@@ -272,11 +273,7 @@ impl LostDenialsArgs {
                 .map(|key| LostDenial::api_key_revocation(key))
                 .collect());
         };
-        if let Some(until) = period.until {
-            print_note(&format!(
-                "the copy of the audit log ends at {until}: denials after that are forgotten"
-            ));
-        }
+        note_end_of_copy(period);
         let denials = period.denials(self.wants(now)).map_err(log_copy_failure)?;
         let groups = groups(&denials, YES);
         let groups = groups.iter().filter(|group| group.applied == YES);
@@ -290,6 +287,14 @@ impl LostDenialsArgs {
             ));
         }
         Ok(denials)
+    }
+}
+
+fn note_end_of_copy(period: &LostPeriod) {
+    if let Some(until) = period.until {
+        print_note(&format!(
+            "the copy of the audit log ends at {until}: denials after that are forgotten"
+        ));
     }
 }
 

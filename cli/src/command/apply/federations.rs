@@ -10,7 +10,6 @@ use mintmark_cli_common::bundle::fetch_foreign_bundle;
 use mintmark_cli_common::federation::list_domains;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
-use mintmark_client::notice::print_note;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::federation::{BundleEndpoint, EndpointProfile, EndpointUrl};
 use mintmark_identity::partner_bundle::parse_bundle;
@@ -26,6 +25,7 @@ use sha2::{Digest as _, Sha256};
 use super::files::Declared;
 use super::invalid;
 use super::plan::{Action, Change, Kind, Names, Plan, Target, Values, Verb};
+use crate::command::federation::accept::warn_about_unusable_keys;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -61,10 +61,7 @@ impl FederationDocument {
             let parsed = parse_bundle(&domain, text);
             let (parsed, skipped) =
                 parsed.map_err(|why| format!("its bundle cannot be used: {why}"))?;
-            if let Some(key) = skipped.first() {
-                let why = describe_with_causes(key);
-                print_note(&format!("warning: skipped a key of {domain}: {why}"));
-            }
+            warn_about_unusable_keys(domain.as_str(), &parsed, &skipped);
             bundle = Some(parsed);
         }
         Ok(Federation {

@@ -42,6 +42,9 @@ pub async fn plan(
         complete(&mut new, &target.trust_domain)
             .map_err(|why| invalid(&file, format!("issuer {name}: {why}")))?;
         names.insert(&name, &file)?;
+        for warning in crate::command::issuer::issuer_warnings(&new) {
+            mintmark_client::notice::print_note(&format!("warning: {warning}"));
+        }
         let old = existing.iter().find(|one| one.name == name);
         let compared = (old.map(values), values(&new));
         let request = wire::PutIssuerRequest {

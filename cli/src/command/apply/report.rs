@@ -132,7 +132,7 @@ pub fn outcome(plan: &Plan) -> Result<(), Failure> {
         return Err(failure(
             "MM-3832",
             Exit::Failure,
-            "not all changes were applied",
+            "not all changes can be applied",
         ));
     }
     if count(plan, "planned") > 0 {

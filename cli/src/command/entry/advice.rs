@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use mintmark_cli_common::selector_typos::{describe_problem, spire_only_selector_prefix};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_governance::token_issuer::describe_unlikely_selector;
 use mintmark_identity::clock::Timestamp;
 
 use super::document::EntryDocument;
@@ -58,9 +59,16 @@ pub fn print_advice(entries: &[EntryDocument]) {
         .iter()
         .filter_map(open_to_all)
         .chain(of_spire(entries))
+        .chain(unlikely_token_selectors(entries))
     {
         print_note(&warning);
     }
+}
+
+fn unlikely_token_selectors(entries: &[EntryDocument]) -> BTreeSet<String> {
+    let selectors = entries.iter().flat_map(|entry| &entry.selectors);
+    let reasons = selectors.filter_map(|one| describe_unlikely_selector(&one.to_string()));
+    reasons.map(|why| format!("warning: {why}")).collect()
 }
 
 /// Returns true if two rows would be identical in a table without a parent column.
@@ -105,8 +113,8 @@ fn open_to_all(entry: &EntryDocument) -> Option<String> {
     is_open.then(|| {
         format!(
             "warning: any user on the node who runs this file gets {}, with any libraries and arguments they like: \
-             add unix:uid:… or unix:user:… to entry {}",
-            entry.spiffe_id, entry.id
+             add unix:uid:… or unix:user:… to its entry",
+            entry.spiffe_id
         )
     })
 }
@@ -122,13 +130,12 @@ mod tests {
         let warned = |selectors: &[&str]| {
             let texts = selectors.iter().map(|text| (*text).to_owned());
             let entry = EntryDocument {
-                id: "6f1c".to_owned(),
                 spiffe_id: "spiffe://example.org/web".to_owned(),
                 selectors: texts.map(SelectorDocument::Text).collect(),
                 ..EntryDocument::default()
             };
             let warning = open_to_all(&entry);
-            assert!(warning.iter().all(|text| text.contains("6f1c")));
+            assert!(warning.iter().all(|text| text.contains(&entry.spiffe_id)));
             warning.is_some()
         };
         assert!(warned(&["unix:path:/usr/bin/app"]));

@@ -24,7 +24,8 @@ use tonic::transport::Channel;
 
 use super::changes::{DesiredEntry, EntryChanges, EntryUpdate};
 use super::document::EntryDocument;
-use super::{advice, changes, document, lifetimes, local_selectors, parents, requests, safeguards};
+use super::warnings::{Outlook, print_warnings, print_warnings_with};
+use super::{advice, changes, document, dry_run, requests, safeguards};
 
 /// Extensions of the files to read from a directory.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
@@ -63,7 +64,7 @@ pub struct ApplyArgs {
     /// is greater).
     #[arg(long, value_name = "NUMBER", requires = "prune")]
     prune_max: Option<usize>,
-    /// Show the changes without applying them.
+    /// Show the changes, warnings and errors of a real run without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -97,43 +98,71 @@ pub async fn run(
     let changes = args.entry_files_args.changes(client, context).await?;
     let refused = safeguards::find_unsafe_change(&changes, args.prune_max);
     if args.dry_run {
-        let trust_domain = changes.trust_domain.clone();
-        let applied = ApplySummary {
-            dry_run: true,
-            differences: differences(&changes.update),
-            unchanged: changes.unchanged,
-            updated: changes.update.into_iter().map(|one| one.entry).collect(),
-            created: changes.create.into_iter().map(|one| one.entry).collect(),
-            deleted: changes.delete,
-            kept: changes.kept,
-            has_failed: false,
-        };
-        applied.print(context)?;
-        let planned = applied.created.iter().chain(&applied.updated);
-        parents::warn_about_ids_outside_trust_domain(planned, trust_domain, context).await;
-        parents::warn_about_unknown_parents_of_planned_entries(&applied.created, context).await;
-        return refused.map_or(Ok(()), Err);
+        // An unsafe plan is still listed, because reviewing it is the next step.
+        let (planned, outlook, failure) = Box::pin(rehearse(changes, refused, context)).await?;
+        planned.print(context)?;
+        print_warnings_with(&planned.changed(), &outlook, context).await;
+        return failure.map_or(Ok(()), Err);
     }
     if let Some(refused) = refused {
         return Err(refused);
     }
     let (applied, failure) = make(client, changes, context).await?;
     applied.print(context)?;
-    print_warnings(&applied.created, &applied.updated, context).await;
+    print_warnings(&applied.changed(), context).await;
     failure.map_or(Ok(()), Err)
 }
 
-/// Warns about applied entries that may not work as intended.
-pub async fn print_warnings(
-    created: &[EntryDocument],
-    updated: &[EntryDocument],
+/// Returns what `make` would. A `failure` that is already known stops the real run before it sends anything.
+async fn rehearse(
+    changes: EntryChanges,
+    mut failure: Option<Failure>,
     context: &Context,
-) {
-    let changed = [created, updated].concat();
-    advice::print_advice(&changed);
-    lifetimes::warn_about_shortened_ttls(&changed, context).await;
-    parents::warn_about_unknown_parents(created, context).await;
-    local_selectors::warn_about_unmatched_selectors(&changed, context).await;
+) -> Result<(ApplySummary, Outlook, Option<Failure>), Failure> {
+    let mut planned = ApplySummary {
+        dry_run: true,
+        differences: differences(&changes.update),
+        unchanged: changes.unchanged,
+        updated: changes.update.iter().map(|one| one.entry.clone()).collect(),
+        created: changes.create.into_iter().map(|one| one.entry).collect(),
+        deleted: changes.delete,
+        kept: changes.kept,
+        has_failed: false,
+    };
+    if failure.is_some() {
+        return Ok((planned, Outlook::default(), failure));
+    }
+    let updates = changes.update.into_iter();
+    let updates: Vec<_> = updates
+        .map(|one| (one.entry, one.expected_revision))
+        .collect();
+    let ids: Vec<_> = planned
+        .deleted
+        .iter()
+        .map(|entry| entry.id.clone())
+        .collect();
+    let checked = dry_run::check(&planned.created, &updates, &ids, context).await?;
+    let mut refusals = checked.refusals.into_iter();
+    let mut drop_refused = |entries: &mut Vec<EntryDocument>, failure: &mut Option<Failure>| {
+        entries.retain(|_| {
+            let refusal = refusals.next().flatten();
+            refusal
+                .map(|one| requests::record_failure(failure, one))
+                .is_none()
+        });
+    };
+    drop_refused(&mut planned.created, &mut failure);
+    drop_refused(&mut planned.updated, &mut failure);
+    if failure.is_some() {
+        planned.deleted.clear();
+    }
+    drop_refused(&mut planned.deleted, &mut failure);
+    planned.has_failed = failure.is_some();
+    let outlook = Outlook {
+        agents: checked.agents,
+        ..Outlook::default()
+    };
+    Ok((planned, outlook, failure))
 }
 
 fn differences(updates: &[EntryUpdate]) -> BTreeMap<String, FieldChanges> {
@@ -177,12 +206,11 @@ pub async fn diff(
         });
     }
     context.output.print_diff(&all, &text)?;
-    let updated = changes.update.iter().map(|one| &one.entry);
-    let planned = changes.create.iter().map(|one| &one.entry).chain(updated);
-    parents::warn_about_ids_outside_trust_domain(planned, changes.trust_domain.clone(), context)
-        .await;
-    let planned = changes.create.iter().map(|one| one.entry.clone());
-    parents::warn_about_unknown_parents_of_planned_entries(&Vec::from_iter(planned), context).await;
+    let (planned, outlook, failure) = Box::pin(rehearse(changes, None, context)).await?;
+    if let Some(failure) = failure {
+        print_note(&failure.to_string());
+    }
+    print_warnings_with(&planned.changed(), &outlook, context).await;
     let what = match all.len() {
         1 => "one entry differs from the files".to_owned(),
         count => format!("{count} entries differ from the files"),
@@ -340,6 +368,10 @@ async fn make(
 }
 
 impl ApplySummary {
+    fn changed(&self) -> Vec<EntryDocument> {
+        [&*self.created, &*self.updated].concat()
+    }
+
     fn print(&self, context: &Context) -> Result<(), Failure> {
         if let Some(warning) = describe_kept(&self.kept) {
             print_note(&warning);

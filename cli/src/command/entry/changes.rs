@@ -13,7 +13,6 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::scope::Scope;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::header::EntryOrigin;
 use mintmark_state::{AGENT_ID_SELECTOR, pending_agent_id};
 
@@ -92,8 +91,6 @@ pub struct EntryChanges {
     pub unchanged: usize,
     /// Number of entries that were eligible for pruning.
     pub prunable_count: usize,
-    /// The cluster's trust domain, if an existing entry reveals it.
-    pub trust_domain: Option<TrustDomain>,
 }
 
 /// The SPIFFE ID, parent and selectors, which together are unique among a server's entries.
@@ -187,10 +184,7 @@ impl EntryChanges {
             let is_own = is_join_token_alias(&entry.id) || entry.id == DEVELOPMENT_USER_ENTRY_ID;
             !is_own && may_prune(entry)
         };
-        let mut ids = existing.iter().map(|entry| &entry.spiffe_id);
-        let known = ids.find_map(|id| SpiffeId::parse(id).ok());
         let mut changes = Self {
-            trust_domain: known.map(|id| id.trust_domain().clone()),
             prunable_count: existing.iter().filter(|entry| is_prunable(entry)).count(),
             ..Self::default()
         };

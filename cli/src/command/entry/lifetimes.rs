@@ -10,8 +10,10 @@ use mintmark_client::notice::print_note;
 use mintmark_identity::validity::{DurationText, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_state::EXCHANGED_SVID_TTL_MAX;
 
 use super::document::EntryDocument;
+use super::parents::ISSUER_PATH_PREFIX;
 
 pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Context) {
     let asks = |entry: &&EntryDocument| entry.x509_svid_ttl > 0 || entry.jwt_svid_ttl > 0;
@@ -22,6 +24,14 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
         return;
     };
     for entry in entries.iter().filter(asks) {
+        let longest = Duration::from_secs(entry.x509_svid_ttl.max(entry.jwt_svid_ttl).into());
+        if entry.parent_id.contains(ISSUER_PATH_PREFIX) && longest > EXCHANGED_SVID_TTL_MAX {
+            print_note(&format!(
+                "warning: SVIDs of {} will live at most {}, because they are issued for a token",
+                entry.spiffe_id,
+                DurationText(EXCHANGED_SVID_TTL_MAX)
+            ));
+        }
         for (kind, wish, given) in [
             (
                 "X.509",

@@ -24,7 +24,7 @@ const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum number of pages to fetch, which covers more entries than a cluster can hold.
 const PAGES_MAX: usize = 100_000;
 /// Maximum number of entries deleted per request.
-const DELETED_MAX: usize = 10_000;
+pub const DELETED_MAX: usize = 10_000;
 
 /// The result for each requested entry, up to the first request that failed as a whole.
 pub type BatchOutcomes = (
@@ -51,7 +51,7 @@ async fn in_batches(
 }
 
 /// Splits entries into batches of at most [`BATCH_BYTES`]. A larger entry gets its own batch.
-fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
+pub fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
     let mut batches = vec![Vec::new()];
     let mut bytes = 0_usize;
     for entry in entries {
@@ -135,8 +135,7 @@ pub async fn delete(
             match result.status {
                 Some(status) if status.code != 0 => {
                     let status = tonic::Status::new(tonic::Code::from(status.code), status.message);
-                    let operation = format!("delete entry {}", result.id);
-                    record_failure(&mut failure, Failure::from_status(&operation, &status));
+                    record_failure(&mut failure, refusal("delete", &result.id, &status, None));
                 }
                 _ => deleted.push(result.id),
             }
@@ -190,13 +189,26 @@ pub fn collect_results(
             .get(index)
             .map_or("", |entry| &entry.spiffe_id);
         let status = tonic::Status::new(tonic::Code::from(status.code), status.message);
-        let refused = Failure::from_status(&format!("{verb} the entry for {what}"), &status);
-        record_failure(failure, advise(refused, verb, entry.as_ref()));
+        record_failure(failure, refusal(verb, what, &status, entry.as_ref()));
     }
     if let Err(end) = end {
         record_failure(failure, end);
     }
     entries
+}
+
+/// Builds the error for one refused item. `name` is the entry's ID for a deletion, and otherwise its SPIFFE ID.
+pub fn refusal(
+    verb: &str,
+    name: &str,
+    status: &tonic::Status,
+    existing: Option<&types::Entry>,
+) -> Failure {
+    let operation = match verb {
+        "delete" => format!("delete entry {name}"),
+        _ => format!("{verb} the entry for {name}"),
+    };
+    advise(Failure::from_status(&operation, status), verb, existing)
 }
 
 /// Replaces the generic advice for an error code with advice specific to entries. For example, a developer may create
