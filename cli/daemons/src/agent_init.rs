@@ -1,7 +1,7 @@
 //! `mintmark agent init`: installs and starts an agent, using the join command printed by a server, or an attestor.
 //!
-//! An existing configuration is left unchanged, except for the pin of a rotated trust domain key. The token file is
-//! updated for an agent that still has to join or rejoin.
+//! An existing configuration is left unchanged, except for the pin of a rotated trust domain key, and flags that
+//! contradict it are reported. The token file is updated for an agent that still has to join or rejoin.
 
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,7 @@ use mintmark_client::notice::print_note;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use mintmark_proto::mintmark::agentadmin::v1::{GetStatusRequest, Status};
+use mintmark_runtime::config::parse_file_content;
 use node_agent::config::AttestationEvidence;
 use serde::Serialize;
 
@@ -189,11 +190,32 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         AttestationEvidence::Method(method) => method.attestor(&context.host).method(),
         _ => "join_token",
     };
-    if args.attestor.is_some() && args.method().as_deref() != Some(configured) {
+    if args.method().is_some_and(|method| method != configured) {
         let what = format!("{path} already exists, for an agent that attests with {configured}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
             .with_next_step("to start over, move the file away"));
+    }
+    check_options_match(args, file, context)?;
+    let has_token = args.token.is_some() || args.token_file.is_some();
+    if has_token && matches!(config.evidence, AttestationEvidence::Method(_)) {
+        print_note(&format!(
+            "warning: the token is not used, because {path} makes the agent attest with {configured}"
+        ));
+    }
+    let port = mintmark_proto::header::DEFAULT_API_PORT;
+    let servers = args
+        .servers
+        .iter()
+        .map(|one| parse_address_flag("--server", one, port));
+    let servers = servers.collect::<Result<Vec<_>, _>>()?;
+    if !servers
+        .iter()
+        .any(|one| config.server_addresses.contains(one))
+    {
+        print_note(&format!(
+            "warning: --server is not used, because {path} names other servers. To change them, edit `server_addresses` there"
+        ));
     }
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
     let pinned = config.trust_domain_key.map(hex::encode);
@@ -220,6 +242,40 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         "{path} pins the new trust-domain key now; the rest is unchanged"
     ));
     Ok(())
+}
+
+/// Rejects attestor settings that the file does not have. The agent would otherwise attest with the old ones.
+fn check_options_match(args: &InitArgs, file: &Path, context: &Context) -> Result<(), Failure> {
+    let (Some(method), Some(table)) = (args.method(), args.attestation_table()) else {
+        return Ok(());
+    };
+    let config: serde_json::Value =
+        parse_file_content(&context.read(file)?, file).unwrap_or_default();
+    let given = table
+        .get(&method)
+        .and_then(toml::Value::as_table)
+        .into_iter()
+        .flatten();
+    let differences = given.filter_map(|(key, value)| {
+        let wanted = serde_json::to_value(value).ok()?;
+        let present = config
+            .get("attestation")
+            .and_then(|all| all.get(&method)?.get(key));
+        let shown = present.map_or_else(|| "not set".to_owned(), ToString::to_string);
+        (present != Some(&wanted))
+            .then(|| format!("`attestation.{method}.{key}` is {shown}, not {wanted}"))
+    });
+    let differences: Vec<String> = differences.collect();
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let what = format!(
+        "{} already exists, with other attestor settings",
+        file.display()
+    );
+    Err(Failure::new("MM-3514", Exit::Conflict, what)
+        .with_reason(format!("{}; nothing was changed", differences.join("; ")))
+        .with_next_step("edit the file, or move it away and repeat the command; then restart the agent if it is running"))
 }
 
 fn write(

@@ -7,6 +7,7 @@ use ca_server::config::Config;
 use mintmark_cli_common::context::Context;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::installation::DaemonPaths;
+use mintmark_client::notice::print_note;
 
 use super::answers::join;
 use super::args::InitArgs;
@@ -26,6 +27,7 @@ pub fn reconcile_existing_config(
         has_changed = server_config_file::update_join_target(&join, paths, context)?;
         config = load(&paths.config, context)?;
     }
+    warn_about_unused_flags(args, &config, &paths.config);
     let known = [
         (
             "--trust-domain",
@@ -53,6 +55,46 @@ pub fn reconcile_existing_config(
         }
     }
     Ok(has_changed)
+}
+
+/// Warns about flags that take effect only when the file is first written.
+fn warn_about_unused_flags(args: &InitArgs, config: &Config, path: &Path) {
+    let listen = &config.listen;
+    let api = listen
+        .advertise_api
+        .as_ref()
+        .unwrap_or(&listen.api)
+        .to_string();
+    let peer = listen
+        .advertise_peer
+        .as_ref()
+        .unwrap_or(&listen.peer)
+        .to_string();
+    for (flag, given, key, present) in [
+        ("--name", &args.name, "name", &config.name),
+        ("--address", &args.address, "listen.advertise_api", &api),
+        (
+            "--peer-address",
+            &args.peer_address,
+            "listen.advertise_peer",
+            &peer,
+        ),
+    ] {
+        let host = present
+            .rsplit_once(':')
+            .map(|(host, _)| host.trim_matches(['[', ']']));
+        let differs = |given: &String| {
+            !given.eq_ignore_ascii_case(present)
+                && !host
+                    .is_some_and(|host| host.eq_ignore_ascii_case(given.trim_matches(['[', ']'])))
+        };
+        if given.as_ref().is_some_and(differs) {
+            let path = path.display();
+            print_note(&format!(
+                "warning: {flag} is not used, because {path} already has {present}. To change it, edit `{key}` there"
+            ));
+        }
+    }
 }
 
 /// Loads a configuration as the server would.
