@@ -11,7 +11,9 @@ mod google_azure;
 pub mod kek_services;
 mod kubeconfigs;
 mod machine;
+pub mod named_files;
 mod server_file;
+pub mod server_files;
 pub mod upstream;
 mod workloads;
 
@@ -29,6 +31,7 @@ use mintmark_proto::mintmark::agentadmin::v1 as admin;
 use mintmark_proto::mintmark::agentadmin::v1::agent_admin_client::AgentAdminClient;
 use node_agent::config::AttestationEvidence;
 
+pub use self::agent::check_attestation_evidence;
 pub use self::server_file::check_server_config;
 pub use self::workloads::check_attestor_dependencies;
 
@@ -50,6 +53,20 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         .any(|one| one.severity == Severity::Critical);
     findings.extend(check_server_config(&config, path, &**disk));
     findings.extend(upstream::finding(&config, &context.host).await);
+    let content = disk.read(path).unwrap_or_default();
+    let needs_services = kek_services::are_in_use(&config, &**disk);
+    let files = named_files::findings(
+        (&content, path),
+        &config.trust_domain,
+        needs_services,
+        &findings,
+        &**disk,
+    );
+    findings.extend(
+        files
+            .into_iter()
+            .filter(|one| one.severity > Severity::Info),
+    );
     findings.extend(aws::access(&config, &context.host).await);
     findings.extend(google_azure::access(&config, &context.host).await);
     findings.push(machine::check_secret_files(&secrets(&config), &**disk));
@@ -95,7 +112,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let private = [config.keys_dir.clone(), config.admin_socket_path.clone()];
     let mut findings = vec![machine::check_secret_files(&private, disk)];
     if let AttestationEvidence::Method(method) = &config.evidence {
-        findings.push(agent::check_attestation_evidence(&*method.attestor(&context.host)).await);
+        findings.push(check_attestation_evidence(&*method.attestor(&context.host)).await);
     }
     findings.extend(agent_files::findings(&config, disk));
     findings.extend(check_attestor_dependencies(&config, context).await);

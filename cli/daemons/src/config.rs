@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use ca_server::config::checked::JoinSecret;
 use clap::{Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::daemon_role::DaemonRole;
@@ -15,9 +16,15 @@ use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::config::{ConfigError, ConfigFormat, parse};
 use mintmark_runtime::telemetry::check_filter;
 use mintmark_svid_files::export;
+use node_agent::attestation::registry::AttestationMethod;
+use node_agent::attestation::x509pop::X509PopSettings;
+use node_agent::config::AttestationEvidence;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::checks::{agent_files, check_attestor_dependencies, check_server_config, upstream};
+use crate::checks::{
+    agent_files, check_attestation_evidence, check_attestor_dependencies, check_server_config,
+    kek_services, named_files, server_files, upstream,
+};
 
 /// A key that no daemon accepts.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
@@ -29,8 +36,10 @@ const DAEMON_FAILED: &str = "MM-3016";
 pub enum ConfigCommand {
     /// Validate the configuration of a server, an agent or `mintmark export` without starting it.
     #[command(after_help = "\
-What the daemon would refuse is an error, and the exit code is 2. What it accepts but may not be what you want is a
-warning. So is a kubelet or a container engine that the agent would ask, if it does not answer on this machine.
+The command also reads the files that the configuration names. It contacts no key service and tries no PIN.
+
+The exit code is 2 if the daemon would refuse the file, or a finding is critical. Other findings leave it at 0, such as a
+join token file that does not exist yet, or a kubelet or container engine that does not answer on this machine.
 
 Examples:
   mintmark config check /etc/mintmark/server.toml
@@ -67,6 +76,22 @@ pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failur
         DaemonRole::Server => check_server(&content, &file, context).await?,
         DaemonRole::Agent => check_agent(&content, &file, context).await?,
     };
+    warnings.extend(
+        context
+            .host
+            .outbound
+            .problems(&*context.host.disk)
+            .into_iter()
+            .map(|problem| {
+                let (what, fix) = problem.rsplit_once("; ").unwrap_or((&problem, ""));
+                Finding::new("configuration", Severity::Warning, what)
+                    .fix(fix)
+                    .with_reason(
+                        "a daemon with the variables of this shell may not reach other services",
+                    )
+                    .about(role.name())
+            }),
+    );
     warnings.retain(|finding| finding.severity > Severity::Ok);
     report(&file, role.name(), &warnings, context)
 }
@@ -77,16 +102,45 @@ fn report(
     warnings: &[Finding],
     context: &Context,
 ) -> Result<(), Failure> {
+    let critical = warnings
+        .iter()
+        .filter(|one| one.severity == Severity::Critical);
+    let critical: Vec<&str> = critical.map(|one| one.what.as_str()).collect();
+    let errors = match critical.len() {
+        0 => "none".to_owned(),
+        count => count.to_string(),
+    };
     context.output.print_record(&record! {
         "file": file.display().to_string() => label("file");
         "kind": kind => label("kind");
         "warnings": warnings;
-        _: "none" => label("errors");
+        _: errors => label("errors");
     })?;
     if !context.output.is_machine_readable() {
         warnings.iter().for_each(|one| print_note(&one.text()));
     }
-    Ok(())
+    if critical.is_empty() {
+        return Ok(());
+    }
+    let what = format!("the {kind} cannot work with {}", file.display());
+    Err(Failure::new("MM-3910", Exit::Usage, what)
+        .with_reason(critical.join("\n"))
+        .with_next_step("follow the `fix` of each critical finding, and check again"))
+}
+
+/// Lowers the finding about a join token file that does not exist yet. Installers check the configuration first, and
+/// only then request the short-lived token.
+fn allow_pending_token(findings: &mut [Finding], token: &Path, context: &Context) {
+    if context.host.disk.exists(token).unwrap_or(true) {
+        return;
+    }
+    let missing = format!("{} cannot be used", token.display());
+    for finding in findings
+        .iter_mut()
+        .filter(|one| one.what.starts_with(&missing))
+    {
+        finding.severity = Severity::Warning;
+    }
 }
 
 async fn check_server(
@@ -103,8 +157,24 @@ async fn check_server(
     let key_services = config.kek_settings(&context.host);
     key_services.map_err(|error| refused(error.into()))?;
     let mut findings = check_server_config(&config, path, disk);
+    if let Some(JoinSecret::File(token)) = config.join.as_ref().map(|join| &join.token) {
+        allow_pending_token(&mut findings, token, context);
+    }
     findings.extend(upstream::local_finding(&config, &context.host).await);
-    Ok(findings)
+    findings.extend(server_files::findings(&config, &context.host));
+    let needs_services = kek_services::are_in_use(&config, disk);
+    let files = named_files::findings(
+        (content, path),
+        &config.trust_domain,
+        needs_services,
+        &findings,
+        disk,
+    );
+    Ok(findings
+        .into_iter()
+        .chain(files)
+        .map(|one| one.about(&config.name))
+        .collect())
 }
 
 async fn check_agent(
@@ -117,8 +187,34 @@ async fn check_agent(
     let config = config.map_err(|error| refused(&RunError::from(error)))?;
     check_filter(&config.log_filter).map_err(|error| refused(&RunError::Log(error)))?;
     let mut findings = agent_files::findings(&config, &*context.host.disk);
-    findings.extend(check_attestor_dependencies(&config, context).await);
-    Ok(findings)
+    match &config.evidence {
+        AttestationEvidence::JoinTokenFile(token) => {
+            allow_pending_token(&mut findings, token, context)
+        }
+        AttestationEvidence::Method(
+            method @ AttestationMethod::X509Pop(X509PopSettings::Files { private_key, .. }),
+        ) if named_files::why_hidden(private_key, &*context.host.disk).is_none() => {
+            findings.push(check_attestation_evidence(&*method.attestor(&context.host)).await);
+        }
+        _ => {}
+    }
+    let files = named_files::findings(
+        (content, path),
+        &config.trust_domain,
+        false,
+        &findings,
+        &*context.host.disk,
+    );
+    findings.extend(files);
+    // These services may start later, or the file may be for another machine.
+    let dependencies = check_attestor_dependencies(&config, context)
+        .await
+        .into_iter();
+    findings.extend(dependencies.map(|one| Finding {
+        severity: one.severity.min(Severity::Warning),
+        ..one
+    }));
+    Ok(findings.into_iter().map(|one| one.about("agent")).collect())
 }
 
 /// Reports an error as the daemon would.

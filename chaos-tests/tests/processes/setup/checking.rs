@@ -103,3 +103,85 @@ fn a_file_is_read_however_it_was_saved_and_doubts_are_no_errors() {
         );
     }
 }
+
+#[test]
+fn a_critical_finding_fails_the_check_until_its_fix_is_followed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, token) = (
+        folder.path().join("server.toml"),
+        folder.path().join("token"),
+    );
+    let service =
+        "[kek.services.bao]\nservice = 'vault'\naddress = 'http://127.0.0.1:1'\nkey = 'kek'";
+    std::fs::write(
+        &file,
+        format!("{SERVER}{service}\ntoken_file = {token:?}\n"),
+    )
+    .unwrap();
+    let checked = mintmark(&["config", "check"], &file);
+    assert_eq!(code(&checked), 2);
+    for text in [
+        "MM-3910",
+        "kek.services.bao.token_file",
+        "does not exist",
+        "on one line",
+    ] {
+        assert!(
+            complaint(&checked).contains(text),
+            "{}",
+            complaint(&checked)
+        );
+    }
+    std::fs::write(&token, "s.token\r\n").unwrap();
+    let checked = mintmark(&["config", "check"], &file);
+    assert_eq!(code(&checked), 0, "{}", complaint(&checked));
+}
+
+#[test]
+fn files_that_only_a_running_server_opens_are_read() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let folder = tempfile::tempdir().unwrap();
+    let (file, key) = (folder.path().join("server.toml"), folder.path().join("kek"));
+    let keys = format!(
+        "kek.file = {key:?}\nopenid = {{ listen = '127.0.0.1:1', certificate = '/nonexistent/c', key = '/nonexistent/k' }}\n\
+         detections_dir = '/nonexistent/rules'\njoin = {{ address = '127.0.0.1:2', token_file = '/nonexistent/t', pin = '{}' }}\n",
+        "6a".repeat(32)
+    );
+    std::fs::write(&file, keys + SERVER).unwrap();
+    for (content, expected) in [("short".to_owned(), 2), ("6a".repeat(32), 0)] {
+        std::fs::write(&key, content).unwrap();
+        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
+        let checked = mintmark(&["config", "check"], &file);
+        let said = complaint(&checked);
+        assert_eq!(code(&checked), expected, "{said}");
+        for name in ["/nonexistent/c", "/nonexistent/rules", "/nonexistent/t"] {
+            assert!(said.contains(name), "{name}: {said}");
+        }
+    }
+}
+
+#[test]
+fn agent_init_reports_flags_that_an_existing_file_overrides() {
+    let folder = tempfile::tempdir().unwrap();
+    let init = |flags: &str| {
+        let pin = "6a".repeat(32);
+        let line =
+            format!("agent init --trust-domain check.test --pin {pin} --only-write {flags} --dir");
+        mintmark(&Vec::from_iter(line.split(' ')), folder.path())
+    };
+    let first = "--server 127.0.0.1:1 --attestor tpm --attestor-option device=/nonexistent/a";
+    for _ in 0..2 {
+        let done = init(first);
+        assert_eq!(code(&done), 0, "{}", complaint(&done));
+        assert!(!complaint(&done).contains("warning"));
+    }
+    let corrected = first.replace("/a", "/b");
+    refused(
+        &init(&corrected),
+        6,
+        &["MM-3514", "attestation.tpm.device", "/nonexistent/b"],
+    );
+    assert!(complaint(&init(&first.replace(":1", ":2"))).contains("--server is not used"));
+    std::fs::remove_file(folder.path().join("agent.toml")).unwrap();
+    assert_eq!(code(&init(&corrected)), 0);
+}

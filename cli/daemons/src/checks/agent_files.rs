@@ -6,6 +6,7 @@ use mintmark_runtime::disk::Disk;
 use node_agent::Config;
 use node_agent::config::AttestationEvidence;
 
+use super::named_files::{Content, check, expected, why_hidden};
 use super::server_file::{file_problem_and_fix, is_permission_denied};
 
 /// Returns the problems that prevent the agent from joining.
@@ -24,7 +25,23 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let bundle = config.trust_bundle_path.iter().map(|path| (path, false));
     let needed = bundle.chain(token);
     let needed = needed.filter(|(path, _)| !is_permission_denied(path, disk));
-    let faults = needed.filter_map(|(path, is_secret)| file_problem_and_fix(path, is_secret, disk));
+    let faults = needed.filter_map(|(path, is_secret)| {
+        file_problem_and_fix(path, is_secret, disk).or_else(|| {
+            let kind = if is_secret {
+                Content::Secret
+            } else {
+                Content::Bundle
+            };
+            let checked = why_hidden(path, disk)
+                .is_none()
+                .then(|| check(path, kind, &config.trust_domain, disk));
+            let (problem, file) = (checked?.err()?, path.display());
+            Some((
+                format!("{file} {problem}"),
+                format!("put {} there: {file}", expected(kind)),
+            ))
+        })
+    });
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
             .with_reason("the agent cannot join without it")

@@ -36,7 +36,7 @@ pub async fn access(config: &Config, host: &Host) -> Vec<Finding> {
 fn finding(id: &'static str, cloud: &str, result: Result<(), AttestationError>) -> Finding {
     let (method, guide) = (id.replace('-', "_"), cloud.to_lowercase());
     match result {
-        Ok(()) => Finding::ok(id, format!("the {cloud} APIs for {method} respond to this shell")),
+        Ok(()) => Finding::ok(id, format!("the {cloud} APIs for {method} respond to this shell; at most 10 projects or subscriptions were tried")),
         Err(error) => Finding::new(id, Severity::Warning, format!("{method} {error}"))
             .with_reason("if the server has the same credentials as this shell, attestation or pruning fails")
             .fix(format!("give the server the route and the permissions in docs/guides/cloud-vms-{guide}.md")),

@@ -207,7 +207,12 @@ pub fn file_problem_and_fix(
             format!("other users can read the secret in {file}"),
             format!("chmod 600 {}", quote_path(path)),
         )),
-        Ok(_) if disk.is_file(path) => None,
+        Ok(_) if disk.is_file(path) => is_blank(path, disk).then(|| {
+            (
+                format!("{file} is empty"),
+                format!("write its content again: {file}"),
+            )
+        }),
         Ok(_) => Some((
             format!("{file} is not a regular file"),
             format!("put a file there: {file}"),
@@ -217,6 +222,11 @@ pub fn file_problem_and_fix(
             format!("put the file there, for the daemon's user to read: {file}"),
         )),
     }
+}
+
+fn is_blank(path: &Path, disk: &dyn Disk) -> bool {
+    let content = disk.read(path).map(zeroize::Zeroizing::new);
+    content.is_ok_and(|content| content.trim_ascii().is_empty())
 }
 
 /// Returns true if this user cannot inspect a file. The daemon's user may still be able to.
@@ -350,7 +360,10 @@ fn address(config: &Config) -> Finding {
     let advertised = config.listen.advertise_api.as_ref();
     let api = advertised.unwrap_or(&config.listen.api);
     if !api.is_loopback() {
-        return Finding::ok("address", format!("other machines can reach it at {api}"));
+        return Finding::ok(
+            "address",
+            format!("it advertises {api}, which is not a loopback address"),
+        );
     }
     Finding::new(
         "address",

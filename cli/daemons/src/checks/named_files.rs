@@ -1,0 +1,332 @@
+//! Reads the files that a configuration names, many of which a daemon opens only when it first needs them.
+//!
+//! Files are recognized by their keys, so a key service is covered wherever its table appears. Nothing is contacted,
+//! no library is loaded, and no PIN is tried.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use mintmark_client::shell::quote_path;
+use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_identity::partner_bundle::parse_bundle;
+use mintmark_identity::pem;
+use mintmark_identity::text::decode_text;
+use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_runtime::config::parse_file_content;
+use mintmark_runtime::disk::Disk;
+use mintmark_runtime::error_text::describe_with_causes;
+use mintmark_runtime::kubernetes::KubernetesAccess;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+/// Where systemd puts the credentials of a unit. Only the running service sees them.
+const CREDENTIALS_DIRECTORY: &str = "/run/credentials";
+const PKCS11_HELPER: &str = "mintmark-pkcs11";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    Certificates,
+    Bundle,
+    /// A token or password on one line.
+    Secret,
+    Pin,
+    Text,
+    Json,
+    Kubeconfig,
+    Library,
+    Program,
+}
+
+fn content_of(key: &str) -> Option<Content> {
+    Some(match key.rsplit('.').next()? {
+        "ca" | "ca_file" | "ca_bundle_paths" | "kubelet_ca" => Content::Certificates,
+        "bundle" => Content::Bundle,
+        // A join token is needed only once, and has checks of its own.
+        "token_file" if key == "join.token_file" => return None,
+        "token_file" | "token_path" | "secret_id_file" => Content::Secret,
+        "pin_file" => Content::Pin,
+        "headers_file" | "endorsement_password_file" => Content::Text,
+        "credentials_file" | "service_account_file" => Content::Json,
+        "kubeconfig" if key.starts_with("upstream.") => Content::Kubeconfig,
+        "module" => Content::Library,
+        "program" => Content::Program,
+        _ => return None,
+    })
+    .filter(|_| !key.starts_with("ttl.") && !key.contains(".environment."))
+}
+
+/// Collects the keys that name files, with their paths.
+fn collect(key: &str, value: &Value, files: &mut Vec<(String, PathBuf, Content)>) {
+    match value {
+        Value::String(path) => {
+            files.extend(content_of(key).map(|kind| (key.to_owned(), path.into(), kind)))
+        }
+        Value::Array(items) => items.iter().for_each(|item| collect(key, item, files)),
+        Value::Object(table) => {
+            if table.get("service").is_some_and(|one| one == "pkcs11")
+                && !table.contains_key("program")
+                && let Ok(own) = std::env::current_exe()
+            {
+                files.push((
+                    format!("{key}.program"),
+                    own.with_file_name(PKCS11_HELPER),
+                    Content::Program,
+                ));
+            }
+            for (name, value) in table {
+                collect(
+                    format!("{key}.{name}").trim_start_matches('.'),
+                    value,
+                    files,
+                );
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Returns a finding for each unusable file that `known` does not mention yet. `needs_services` says that the server
+/// cannot be unsealed without a key service.
+pub fn findings(
+    (content, config_path): (&[u8], &Path),
+    domain: &TrustDomain,
+    needs_services: bool,
+    known: &[Finding],
+    disk: &dyn Disk,
+) -> Vec<Finding> {
+    let config: Value = parse_file_content(content, config_path).unwrap_or_default();
+    let mut files = Vec::new();
+    collect("", &config, &mut files);
+    let is_known = |path: &Path| {
+        known
+            .iter()
+            .any(|one| one.severity > Severity::Ok && one.what.contains(&*path.to_string_lossy()))
+    };
+    let (mut findings, mut problems) = (Vec::new(), Vec::new());
+    for (key, path, kind) in files.iter().filter(|(_, path, _)| !is_known(path)) {
+        if let Some(why) = why_hidden(path, disk) {
+            let what = format!("`{key}` was not checked: {} {why}", path.display());
+            findings.push(Finding::new("files", Severity::Info, what));
+        } else if let Err(problem) = check(path, *kind, domain, disk) {
+            problems.push((key, path, *kind, problem));
+        }
+    }
+    let is_broken = |name: &String| {
+        problems
+            .iter()
+            .any(|(key, ..)| key.starts_with(&format!("kek.services.{name}.")))
+    };
+    let services = config.pointer("/kek/services").and_then(Value::as_object);
+    let stays_sealed = needs_services && services.is_some_and(|all| all.keys().all(is_broken));
+    findings.extend(problems.into_iter().map(|(key, path, kind, problem)| {
+        let (severity, reason) = match key.split('.').next() {
+            Some("upstream") => (
+                Severity::Critical,
+                "this server cannot get a new authority from the upstream CA",
+            ),
+            Some("kek") if stays_sealed => (
+                Severity::Critical,
+                "the server would stay sealed after a restart",
+            ),
+            Some("kek") => (
+                Severity::Warning,
+                "this key service cannot unseal the server",
+            ),
+            _ => (
+                Severity::Warning,
+                "the daemon may start, but this setting does not work",
+            ),
+        };
+        let what = format!("`{key}`: {} {problem}", path.display());
+        let fix = format!("put {} there, or correct `{key}`", expected(kind));
+        Finding::new("files", severity, what)
+            .with_reason(reason)
+            .fix(fix)
+    }));
+    findings
+}
+
+/// Explains why this process cannot read a file that the daemon may be able to.
+pub fn why_hidden(path: &Path, disk: &dyn Disk) -> Option<&'static str> {
+    // Opening a pipe would block.
+    let error = match disk.is_file(path) {
+        true => disk.open_read(path).err()?,
+        false => disk.permission_bits(path).err()?,
+    };
+    match error.kind() {
+        ErrorKind::PermissionDenied => Some("is not readable by this user"),
+        _ => path
+            .starts_with(CREDENTIALS_DIRECTORY)
+            .then_some("exists only while systemd runs the service"),
+    }
+}
+
+pub(super) fn expected(kind: Content) -> &'static str {
+    match kind {
+        Content::Certificates => "CA certificates in PEM",
+        Content::Bundle => "a trust bundle, in PEM or as a SPIFFE document,",
+        Content::Secret => "the secret, on one line,",
+        Content::Pin => "the PIN, on one line and with mode 600,",
+        Content::Text => "a text file",
+        Content::Json => "the JSON credentials",
+        Content::Kubeconfig => "a kubeconfig",
+        Content::Library => "the vendor's PKCS#11 library",
+        Content::Program => "the program mintmark-pkcs11",
+    }
+}
+
+pub(super) fn check(
+    path: &Path,
+    kind: Content,
+    domain: &TrustDomain,
+    disk: &dyn Disk,
+) -> Result<(), String> {
+    let unreadable = |error: std::io::Error| match error.kind() {
+        ErrorKind::NotFound => "does not exist".to_owned(),
+        _ => format!("cannot be read: {error}"),
+    };
+    let require =
+        |is_met: bool, problem: &str| is_met.then_some(()).ok_or_else(|| problem.to_owned());
+    let mode = disk.permission_bits(path).map_err(unreadable)?;
+    require(disk.is_file(path), "is not a regular file")?;
+    match kind {
+        Content::Program => return require(mode & 0o111 != 0, "is not executable"),
+        Content::Library => {
+            let magic = disk.read_from(path, 0, 4).map_err(unreadable)?;
+            return require(magic == b"\x7fELF", "is not a shared library");
+        }
+        Content::Pin if matches!(disk.shared_key_mode_if_exposed(path), Ok(Some(_))) => {
+            return Err(format!(
+                "can be read by other users: run `chmod 600 {}`",
+                quote_path(path)
+            ));
+        }
+        _ => {}
+    }
+    let bytes = Zeroizing::new(disk.read(path).map_err(unreadable)?);
+    let text = decode_text(&bytes).map_err(|error| format!("is not text: {error}"))?;
+    require(!text.trim().is_empty(), "is empty")?;
+    let checked = match kind {
+        Content::Secret | Content::Pin => {
+            return require(
+                !text.trim().contains(['\r', '\n']),
+                "has more than one line",
+            );
+        }
+        Content::Certificates => match pem::parse_certificates(text.as_bytes()) {
+            Ok(certificates) => return require(!certificates.is_empty(), "has no PEM certificate"),
+            Err(error) => Err(error.to_string()),
+        },
+        Content::Bundle => parse_bundle(domain, &text).map(drop),
+        Content::Json => serde_json::from_str::<serde::de::IgnoredAny>(&text)
+            .map(drop)
+            .map_err(|error| error.to_string()),
+        Content::Kubeconfig => {
+            let access = KubernetesAccess::KubeconfigWithExec(path.to_owned());
+            access
+                .check(disk)
+                .map_err(|error| describe_with_causes(&error))
+        }
+        Content::Text | Content::Library | Content::Program => Ok(()),
+    };
+    checked.map_err(|why| format!("cannot be used: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use mintmark_runtime::disk::{MODE_PUBLIC, MODE_SECRET, OsDisk};
+
+    use super::*;
+
+    fn found(config: &str) -> Vec<Finding> {
+        let domain = TrustDomain::parse("example.org").unwrap();
+        findings(
+            (config.as_bytes(), Path::new("server.toml")),
+            &domain,
+            true,
+            &[],
+            &OsDisk,
+        )
+    }
+
+    #[test]
+    fn a_file_with_the_wrong_content_is_found_under_any_table() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        let token = "kek.services.a.approle.secret_id_file";
+        for (key, content, mode, problem) in [
+            (token, &b"\xef\xbb\xbfsecret\r\n"[..], MODE_SECRET, None),
+            (token, b"\xff\xfes\0\n\0", MODE_SECRET, None),
+            (token, b"\n", MODE_SECRET, Some("is empty")),
+            (token, b"a\nb\n", MODE_SECRET, Some("more than one line")),
+            (
+                "upstream.key_service.signing_key.pin_file",
+                b"1234",
+                MODE_PUBLIC,
+                Some("chmod 600"),
+            ),
+            ("kek.services.a.module", b"\x7fELF", MODE_PUBLIC, None),
+            (
+                "kek.services.a.module",
+                b"INPUT(x)",
+                MODE_PUBLIC,
+                Some("not a shared library"),
+            ),
+            (
+                "kek.services.a.program",
+                b"\x7fELF",
+                MODE_PUBLIC,
+                Some("not executable"),
+            ),
+            (
+                "kek.services.a.credentials_file",
+                b"{",
+                MODE_SECRET,
+                Some("cannot be used"),
+            ),
+            ("upstream.vault.ca_file", b"text", MODE_PUBLIC, Some("")),
+            (
+                "upstream.cert_manager.kubeconfig",
+                b"text",
+                MODE_SECRET,
+                Some("cannot be used"),
+            ),
+            ("federation.ca", b"text", MODE_PUBLIC, Some("")),
+            (
+                "federation.domain.bundle",
+                b"{}",
+                MODE_PUBLIC,
+                Some("cannot be used"),
+            ),
+            ("ttl.ca", b"", MODE_PUBLIC, None),
+        ] {
+            OsDisk.write_atomic(&path, content, mode).unwrap();
+            let found = found(&format!("{key} = '{}'", path.display()));
+            assert_eq!(
+                found.len(),
+                usize::from(problem.is_some()),
+                "{key}: {found:?}"
+            );
+            for (finding, problem) in found.iter().zip(problem) {
+                assert!(
+                    finding.what.contains(key) && finding.what.contains(problem),
+                    "{finding:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_service_is_critical_only_if_no_other_can_unseal() {
+        let severities =
+            |config: &str| Vec::from_iter(found(config).iter().map(|one| one.severity));
+        let broken = "kek.services.a.token_file = '/nonexistent/token'\n";
+        assert_eq!(severities(broken), [Severity::Critical]);
+        assert_eq!(
+            severities(&format!("{broken}kek.services.b.key = 'k'")),
+            [Severity::Warning]
+        );
+        let credential = "kek.services.a.token_file = '/run/credentials/none.service/token'";
+        assert_eq!(severities(credential), [Severity::Info]);
+    }
+}
