@@ -33,7 +33,11 @@ fn a_lone_server_gets_a_back_up_and_two_more_servers() {
     let mut cluster = init_cluster::start_cluster(&["server-1"]);
     let [first, second, third] =
         ["server-1", "server-2", "server-3"].map(|name| machine(&cluster, name));
-    first.runs(&first.is_told("backup", "warning"));
+    let advice = first.is_told("backup", "warning");
+    assert!(advice.starts_with("on your own machine"), "{advice}");
+    let commands: Vec<&str> = advice.split('`').skip(1).step_by(2).collect();
+    let recipient = first.runs(&format!("{} -o name", commands[0]));
+    first.runs(&commands[1].replace("RECIPIENT", recipient.trim()));
     first.is_rid_of("backup");
     for name in ["server-2", "server-3"] {
         let advice = first.is_told("servers", "warning");
