@@ -34,6 +34,7 @@ Examples:
 Exit codes:
   0 done   1 failed   2 wrong usage or input   3 not found   4 denied   5 no answer, no quorum
   6 conflict   7 timed out, outcome unknown   8 a check found a problem
+  126, 127 a wrapped command cannot be executed, or is not found
 
 Every error has a code. `mintmark help MM-1203` explains it."
 )]

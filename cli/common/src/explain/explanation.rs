@@ -123,6 +123,7 @@ impl MatchingEntry {
         let svid = match &self.svid_not_after {
             Some(until) => format!("until {until}"),
             None if self.issued_on_first_use => "SVID issued on first use".to_owned(),
+            None if !self.problem.is_empty() => format!("no SVID: {}", to_one_line(&self.problem)),
             None => "no SVID".to_owned(),
         };
         format!("{}  entry {}  {svid}", self.spiffe_id, self.entry_id)
@@ -263,7 +264,8 @@ impl Explanation {
     pub(super) fn verdict(&self) -> String {
         let given = self.matches.iter().find(|found| found.withheld.is_none());
         if let Some(found) = given.or(self.matches.first()) {
-            return found.verdict(self.matches.len(), self.selectors.is_empty());
+            let served = self.matches.iter().filter(|one| one.problem.is_empty());
+            return found.verdict(served.count(), self.selectors.is_empty());
         }
         // A full match under another parent is closer than a local entry with a missing selector.
         match self.registered.iter().find(|r| r.missing.is_empty()) {
