@@ -153,7 +153,7 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
         |period| format!("{} to {}", period.since, period.until),
     );
     print_note(&format!(
-        "Evidence for {}, from {}. The audit log covers {period}.\n\
+        "Evidence for {}. Scope: {}. Audit log coverage: {period}.\n\
          Use -o wide for the figures, and -o html or -o json for a file that auditors can verify.",
         report.title, report.scope
     ));

@@ -74,7 +74,7 @@ fn render_summary(report: &Report) -> Markup {
                 }
             } }
             dt { "Period requested" } dd { (readable(&report.since)) " to " (readable(&report.until)) }
-            dt { "Examined" } dd { (count(report.leaves, "audit event")) ", from " (report.scope) }
+            dt { "Examined" } dd { (count(report.leaves, "audit event")) ", covering " (report.scope) }
             dt { "Generated" } dd { (readable(&report.made_at)) " by " (party(report, &report.made_by)) }
         }
         @if !report.warnings.is_empty() {
@@ -110,8 +110,8 @@ fn render_access(access: &[Access]) -> Markup {
                     td { (row.role) small { @if row.scope == "/" { "whole trust domain" } @else { (row.scope) } } }
                     td { (Sentence.truncate(&row.source)) }
                     td {
-                        @if let Some(until) = &row.until { div { "Expires " (day(until)) } }
-                        @if let Some(review) = &row.review_by { div { "Review by " (day(review)) } }
+                        @if let Some(until) = &row.until { div { "Expires " time { (day(until)) } } }
+                        @if let Some(review) = &row.review_by { div { "Review by " time { (day(review)) } } }
                         @if row.grant.is_none() { "–" } @else if row.until.is_none() && row.review_by.is_none() { "Never" }
                     }
                     td { (row.last_sign_in.as_deref().map_or("–", day)) }
@@ -189,7 +189,7 @@ fn render_samples(report: &Report) -> Markup {
             "The file contains an inclusion proof for each."
         }
         table {
-            thead { tr { th.narrow { "Event" } @for column in ["Time", "Action", "Subject", "Actor"] { th { (column) } } } }
+            thead { tr { th.narrow { "Event" } th { "Time" } th { "Action" } th.subject { "Subject" } th { "Actor" } } }
             @for sample in &report.samples { (row(sample)) }
         }
     }
@@ -199,7 +199,7 @@ fn render_samples(report: &Report) -> Markup {
 fn party(report: &Report, id: &str) -> Markup {
     let name = match id {
         "local" => "a local user (admin socket)",
-        "nobody" => "an unauthenticated caller",
+        "nobody" => "a caller that was joining or signing in",
         id => report.names.get(id).map_or(id, String::as_str),
     };
     html! { bdi { (Name.truncate(name)) } }

@@ -294,7 +294,12 @@ fn clocks(cluster: &ClusterWideFacts, _: Timestamp) -> StateFinding {
 
 fn last_backup(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
     if !Feature::Backups.is_in_use(cluster) {
-        return answer("No backup", Some("The cluster has no record of a backup."));
+        // A backup does not contain the record of its own completion.
+        let gap = match cluster.status.rebirth {
+            Some(_) => "The cluster has no record of a backup since it was restored.",
+            None => "The cluster has no record of a backup.",
+        };
+        return answer("No current backup is recorded", Some(gap));
     }
     let created_at = time(cluster.status.backed_up_at_ms);
     let is_old = now.since(created_at) > BACKUP_MAX_AGE;
