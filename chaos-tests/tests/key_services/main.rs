@@ -36,6 +36,7 @@ macro_rules! with_both_products {
 mod logins;
 mod pkcs11;
 mod pki;
+mod run;
 mod transit;
 
 use std::fmt::Debug;
