@@ -113,7 +113,8 @@ impl Proxy {
     pub(super) fn refusal(&self, status: StatusCode, destination: &Address) -> io::Error {
         let (variable, host) = (self.variable, destination.host());
         let next_step = match status {
-            StatusCode::PROXY_AUTHENTICATION_REQUIRED => format!(
+            // tinyproxy returns 401 for a wrong password.
+            StatusCode::PROXY_AUTHENTICATION_REQUIRED | StatusCode::UNAUTHORIZED => format!(
                 "check the user name and password in {variable} (only Basic authentication is supported)"
             ),
             _ => format!("allow {destination} in the proxy, or add {host} to NO_PROXY"),

@@ -142,6 +142,14 @@ async fn failures_name_the_proxy_but_not_its_password() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_proxy_may_reject_a_password_with_401() {
+    let mut world = World::new(&[PROXY]);
+    world.serve("proxy.test:3128", None, &["401 No"]).await;
+    let text = refusal(world.request("https://a.test")).await;
+    assert_contains(&text, "password in HTTPS_PROXY");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unusable_proxy_is_reported_and_never_bypassed() {
     for value in [
         "socks5://me:hunter2@p.test",
