@@ -1,6 +1,7 @@
 //! Database users that last as long as one workload: `mintmark run` with OpenBao and PostgreSQL.
 
 use std::io::{BufRead as _, BufReader};
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -187,7 +188,7 @@ fn a_signal_to_end_reaches_the_program_and_its_user_is_revoked() {
 
     send_signal(running.id(), "TERM");
     wait::wait_until("the command ends", PATIENCE, || running.try_wait().unwrap());
-    // If the signal had ended `mintmark run` itself, there would be no exit code.
-    assert_eq!(running.wait().unwrap().code(), Some(128 + 15));
+    // `mintmark run` ends with the command's signal, but only after it has revoked the user.
+    assert_eq!(running.wait().unwrap().signal(), Some(15));
     test.database.wait_for_no_users();
 }

@@ -238,7 +238,7 @@ fn check_advice(test: &WorkloadSecretTest) {
         ("put key </dev/null", "MM-3880", "empty"),
         ("put key", "MM-1204", "next: choose another name"),
         ("allow kye development-user", "MM-1203", "secret list"),
-        ("set key", "MM-3881", "`mintmark secret rotate key < FILE`"),
+        ("set key", "MM-3881", "`mintmark secret rotate NAME < FILE`"),
     ] {
         let said = test.shell(&format!("! echo a | mintmark secret {line}"));
         assert!(said.contains(code) && said.contains(advice), "{said}");

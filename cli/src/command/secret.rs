@@ -89,7 +89,7 @@ Examples:
     },
     /// Change the owner or rotation period of a secret.
     #[command(after_help = "\
-To change the value, use `mintmark secret rotate`.
+To change the value, use `mintmark secret rotate NAME`.
 
 Example:
   mintmark secret set db-password --owner 'team payments' --rotate-every 90d")]
@@ -130,12 +130,12 @@ pub struct SecretDetailsArgs {
 
 impl SecretDetailsArgs {
     /// Catches `secret set NAME < FILE`, which stores a value in other tools.
-    fn check_change(&self, name: &SecretName) -> Result<(), Failure> {
-        let rotate = format!("`mintmark secret rotate {name} < FILE`");
+    fn check_change(&self) -> Result<(), Failure> {
+        let rotate = "`mintmark secret rotate NAME < FILE`";
         if self.owner.is_none() && self.rotate_every.is_none() {
             let what = "`secret set` changes only the owner and the rotation period";
             return Err(Failure::new("MM-3881", Exit::Usage, what).with_next_step(format!(
-                "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret put {name} < FILE`"
+                "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret put NAME < FILE`"
             )));
         }
         if is_input_redirected() {
@@ -207,7 +207,7 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
         SecretCommand::Put { value, .. } | SecretCommand::Rotate { value, .. } => {
             value.read(context)?
         }
-        SecretCommand::Set { name, about } => about.check_change(name).map(|()| Vec::new())?,
+        SecretCommand::Set { about, .. } => about.check_change().map(|()| Vec::new())?,
         _ => Vec::new(),
     };
     let channel = context.args.connect_server(&context.host).await?;

@@ -124,7 +124,7 @@ impl OpenBaoSession {
             }
             failure.with_next_step(format!(
                 "check the namespace, the mount ({mount}), the role and the audience ({}), or set them with the --vault-* flags. \
-                 `mintmark oidc setup {} --spiffe-id {}` prints the server's configuration",
+                 The `mintmark oidc setup` command for {} and {} prints the server's configuration",
                 audiences.join(", "),
                 server.product.keyword(),
                 svid.spiffe_id
@@ -386,7 +386,14 @@ impl Server {
             Exit::Denied => format!("{self} does not let this process {operation}"),
             _ => format!("cannot {operation} in {self}"),
         };
-        Failure::new("MM-3752", rejection.exit, what).with_reason(&rejection.reason)
+        let failure = Failure::new("MM-3752", rejection.exit, what).with_reason(&rejection.reason);
+        match rejection.exit {
+            Exit::Unavailable => failure.with_next_step(format!(
+                "check that {} is the right address, that the server is unsealed, and that --vault-ca has its CA",
+                self.api.address
+            )),
+            _ => failure,
+        }
     }
 }
 
