@@ -491,7 +491,7 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
     let files = [
         entry("long", ", x509_svid_ttl: 100h"),
         entry("partner", ", federates_with: [partner.tset]"),
-        entry("anyone", "").replace("unix:uid:1", "unix:path:/bin/sh"),
+        entry("anyone", ", id: anyone").replace("unix:uid:1", "unix:path:/bin/sh"),
         entry("mintmark/operator/x", ""),
         entry("foreign", "").replace("example.org/foreign", "example.com/foreign"),
     ];

@@ -111,9 +111,14 @@ fn open_to_all(entry: &EntryDocument) -> Option<String> {
     };
     let is_open = !entry.selectors.is_empty() && selectors.all(|text| names_file(&text));
     is_open.then(|| {
+        // In a dry run, a new entry may have no ID yet.
+        let which = match entry.id.as_str() {
+            "" => "its entry".to_owned(),
+            id => format!("entry {id}"),
+        };
         format!(
             "warning: any user on the node who runs this file gets {}, with any libraries and arguments they like: \
-             add unix:uid:… or unix:user:… to its entry",
+             add unix:uid:… or unix:user:… to {which}",
             entry.spiffe_id
         )
     })
@@ -130,12 +135,13 @@ mod tests {
         let warned = |selectors: &[&str]| {
             let texts = selectors.iter().map(|text| (*text).to_owned());
             let entry = EntryDocument {
+                id: "6f1c".to_owned(),
                 spiffe_id: "spiffe://example.org/web".to_owned(),
                 selectors: texts.map(SelectorDocument::Text).collect(),
                 ..EntryDocument::default()
             };
             let warning = open_to_all(&entry);
-            assert!(warning.iter().all(|text| text.contains(&entry.spiffe_id)));
+            assert!(warning.iter().all(|text| text.contains("6f1c")));
             warning.is_some()
         };
         assert!(warned(&["unix:path:/usr/bin/app"]));
