@@ -61,7 +61,8 @@ fn entry_ttl(dev: &DevCluster) {
     let (_, id) = dev.register("batch", &["--x509-svid-ttl", "5h"]);
     let found = finding(dev, "entry-ttls").unwrap();
     assert_eq!(found["severity"], "warning", "{found}");
-    let advice = found["fix"].as_str().unwrap().split('`').nth(1).unwrap();
+    let parts = Vec::from_iter(found["fix"].as_str().unwrap().split('`'));
+    let advice = format!("{} {}", parts[1], parts[3]);
     assert!(advice.contains(&id), "{advice}");
     run(dev, advice.strip_prefix("mintmark ").unwrap());
     assert_eq!(finding(dev, "entry-ttls"), None);

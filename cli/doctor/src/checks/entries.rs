@@ -95,7 +95,7 @@ pub fn ttl_finding(scanned: &ScannedEntries, settings: &Settings) -> Option<Find
     }
     what.extend(unchecked.map(|unchecked| format!("; {unchecked}")));
     let fix = format!(
-        "lower the TTL with `mintmark entry update {} --x509-svid-ttl {seconds}s` or `--jwt-svid-ttl`, or raise \
+        "run `mintmark entry update {}` with `--x509-svid-ttl {seconds}s` or `--jwt-svid-ttl {seconds}s`, or raise \
          `ttl.ca` to six times the TTL",
         first.id,
         seconds = longest.as_secs(),
