@@ -28,7 +28,7 @@ const ACTIONS: &str = "\
 
 /// The first parts of API method names, such as `agent.BanAgent`. An authorization failure has one as its action.
 const API_SERVICES: &str =
-    "agent bundle debug entry localauthority logger mintmark svid trustdomain";
+    "agent bundle debug entry localauthority logger svid trustdomain mintmark";
 
 /// Explains why no audit event has an action that matches this name or wildcard pattern.
 #[must_use]
