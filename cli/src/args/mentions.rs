@@ -143,6 +143,8 @@ fn words(rest: &str) -> Vec<String> {
         .filter(|word| *word != "…")
         .map(|word| match word {
             "PID" | "UID" | "NODE_ID" | "$$" | "{uid}" | "{node_id}" => "1".to_owned(),
+            "NUMBER" | "{number}" => "1".to_owned(),
+            "DUTY" | "{name}" => "gdpr".to_owned(),
             "PIN" | "{pin}" => "0".repeat(64),
             "SELECTOR" => "unix:uid:1".to_owned(),
             "DOMAIN" | "{domain}" => "partner.test".to_owned(),

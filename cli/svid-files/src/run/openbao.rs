@@ -33,6 +33,7 @@ pub use self::settings::OpenBaoArgs;
 use self::settings::misconfigured;
 use super::secret_binding::Product;
 
+const LEASE_EXPIRED: &str = "MM-3883";
 /// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
@@ -266,7 +267,7 @@ impl OpenBaoSession {
 
 fn warn_expired(path: &str, why: &str) {
     print_note(&format!(
-        "warning[MM-3883]: the credentials from {path} have expired, because {why}; restart the command to get new ones"
+        "warning[{LEASE_EXPIRED}]: the credentials from {path} have expired, because {why}; restart the command to get new ones"
     ));
 }
 
