@@ -26,7 +26,7 @@ const EXCHANGE: &str = "mintmark exchange --";
 const DEV: &str = "mintmark dev --exec --";
 const WRAPPERS: [&str; 4] = [RUN_IN_PLACE, RUN, EXCHANGE, DEV];
 /// Keeps a script responsive to signals, and ends it if a test fails.
-const IDLE: &str = "for tick in $(seq 1200); do sleep 0.05; done";
+const IDLE: &str = "tick=0; while [ $((tick += 1)) -le 1200 ]; do sleep 0.05; done";
 
 /// A cluster in which each wrapper can start its command.
 struct Wrappers {
@@ -269,31 +269,39 @@ fn a_command_can_close_its_output_and_dies_with_its_wrapper() {
 #[test]
 fn a_command_is_a_job_of_an_interactive_shell() {
     let test = Wrappers::new();
-    let script = format!(
-        "n=0; trap 'n=$((n+1)); echo interrupt $n' INT; trap 'read -r line; echo \"got $line\"; exit 5' USR1
-         echo $PPID $$ >pids; echo started; {IDLE}"
-    );
+    // Not a shell script: shells can lose a SIGINT that closely follows another.
+    let script = r#"$| = 1;
+        $SIG{INT} = sub { print "interrupt ", ++$count, "\n" };
+        $SIG{USR1} = sub { print "got ", scalar <STDIN>; exit 5 };
+        open PIDS, ">pids"; print PIDS getppid(), " $$"; close PIDS;
+        print "started\n";
+        select undef, undef, undef, 0.05 for 1 .. 1200;"#;
     std::fs::write(test.home.path().join("job"), script).unwrap();
     for wrapper in [DIRECT, RUN, EXCHANGE, DEV] {
         let mut terminal = test.command("timeout 120 script --quiet --flush /dev/null --command");
         terminal.arg("exec bash --norc --noediting -i +o history");
         let mut shell = Job::start(terminal);
-        shell.types(&format!("{wrapper} sh job\n"));
+        shell.types(&format!("{wrapper} perl job\n"));
         shell.shows("started");
         let pids = std::fs::read_to_string(test.home.path().join("pids")).unwrap();
         let mut pids = pids.split_whitespace().map(|pid| pid.parse().unwrap());
-        let job = pids.nth(usize::from(wrapper == DIRECT)).unwrap();
+        let job: u32 = pids.nth(usize::from(wrapper == DIRECT)).unwrap();
 
         shell.types("\x03");
         shell.shows("interrupt 1");
+        // The kernel merges a signal with a pending one of the same number.
+        wait::wait_until("the job has no pending signal", PATIENCE, || {
+            let status = std::fs::read_to_string(format!("/proc/{job}/status")).unwrap();
+            status.contains("ShdPnd:\t0000000000000000").then_some(())
+        });
         // A foreground job also gets this signal from other processes.
         send_signal(job, "INT");
         shell.shows("interrupt 2");
         shell.types("\x1a");
-        shell.shows("sh job");
+        shell.shows("perl job");
         shell.types("echo status $?; fg; echo status $?\n");
         shell.shows("status 148");
-        shell.shows("sh job");
+        shell.shows("perl job");
         send_signal(job, "USR1");
         shell.types("input\n");
         shell.shows("got input");
