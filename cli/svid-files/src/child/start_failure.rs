@@ -11,13 +11,15 @@ use mintmark_runtime::disk::Disk;
 
 /// Maximum length of a shebang line that Linux reads.
 const SCRIPT_LINE_MAX: u64 = 256;
+const CANNOT_START: &str = "MM-3131";
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
 /// Prints the error, and returns the exit code that a shell or `env` would.
 pub fn report(program: &OsStr, error: &io::Error, disk: &dyn Disk) -> u8 {
     let program = program.to_string_lossy();
-    let failure = Failure::new("MM-3131", Exit::Usage, format!("cannot run `{program}`"))
+    // The failure is only printed, so its `Exit` has no effect.
+    let failure = Failure::new(CANNOT_START, Exit::Usage, format!("cannot run `{program}`"))
         .with_cause(error)
         .with_next_step(advice(&program, error.kind(), disk));
     print_error(&failure.to_string());
