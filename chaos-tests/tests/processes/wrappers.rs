@@ -320,6 +320,18 @@ fn a_command_is_a_job_of_an_interactive_shell() {
 }
 
 #[test]
+fn pausing_only_the_command_does_not_stop_its_wrapper() {
+    let test = Wrappers::new();
+    let script = "(until grep -q 'T (stopped)' /proc/$$/status; do sleep 0.05; done
+                   sleep 0.3; kill -CONT $$) & kill -STOP $$; exit 7";
+    std::fs::write(test.home.path().join("job"), script).unwrap();
+    let mut terminal = test.command("timeout -s KILL 60 script -q --return /dev/null --command");
+    terminal.arg(format!("exec {RUN} sh job"));
+    let mut job = Job::start(terminal);
+    assert_eq!(job.child.wait().unwrap().code(), Some(7));
+}
+
+#[test]
 fn process_1_reaps_orphans() {
     let map_root = match current_uid().to_string().as_str() {
         "0" => "",

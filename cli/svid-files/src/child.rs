@@ -87,10 +87,17 @@ impl Supervisor {
         };
         self.0.command_started();
         release_input_and_output();
+        // `top` answers Ctrl-Z with `SIGSTOP`. The two events can be noticed in either order.
+        let (mut is_suspending, mut is_paused) = (false, false);
         loop {
             let received = self.0.next().await.map_err(cannot_supervise)?;
             if received.signal != libc::SIGCHLD {
                 received.forward_to(child);
+            }
+            match received.signal {
+                libc::SIGTSTP => is_suspending = true,
+                libc::SIGCONT => (is_suspending, is_paused) = (false, false),
+                _ => {}
             }
             // Not only after `SIGCHLD`, which is lost if a flood of signals fills the queue.
             while let Some(status) = next_status(child).map_err(cannot_supervise)? {
@@ -99,8 +106,12 @@ impl Supervisor {
                 } else if let Some(signal) = status.signal() {
                     return Ok(Outcome::Killed(signal));
                 } else if let Some(signal) = status.stopped_signal() {
-                    stop_too(signal, child);
+                    is_paused = !stop_too(signal, child, false);
                 }
+            }
+            if is_suspending && is_paused {
+                (is_suspending, is_paused) = (false, false);
+                stop_too(libc::SIGSTOP, child, true);
             }
         }
     }
@@ -132,25 +143,31 @@ fn next_status(child: Pid) -> io::Result<Option<ExitStatus>> {
     }
 }
 
-/// Stops this process, so that the shell sees a stopped job. Without a terminal, `SIGSTOP` comes from a tool such as a
-/// profiler, which would later continue only the command.
+/// Stops this process, so that the shell sees a stopped job, and returns true if it did.
+///
+/// `SIGSTOP` counts only after Ctrl-Z or from an interactive shell. Otherwise it comes from a tool such as a profiler,
+/// which would later continue only the command, and its secret files would then outlive a revocation.
 #[expect(
     clippy::disallowed_methods,
     reason = "the terminal is not a file of the host"
 )]
-fn stop_too(signal: c_int, child: Pid) {
+fn stop_too(signal: c_int, child: Pid, is_suspending: bool) -> bool {
     let Ok(terminal) = std::fs::File::open("/dev/tty") else {
         if signal != libc::SIGSTOP {
             raise_default(signal);
         }
-        return;
+        return signal != libc::SIGSTOP;
     };
     // An interactive shell leads its own group and takes the terminal, which `fg` gives to this process's group.
     let had_terminal = tcgetpgrp(&terminal) == Ok(child);
+    if signal == libc::SIGSTOP && !had_terminal && !is_suspending {
+        return false;
+    }
     raise_default(signal);
     if had_terminal && tcgetpgrp(&terminal) == Ok(getpgrp()) {
         let _ = tcsetpgrp(&terminal, child);
     }
+    true
 }
 
 /// Lets the other end of a pipe notice when the command closes it. Standard error stays open for warnings.
