@@ -550,6 +550,9 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
         "did you mean spiffe://example.org/web?",
     );
     cluster.refuses(2, "audit list --since 1h --until 2h", "MM-3532");
+    let empty = "audit list --since 2026-01-31 --until 2026-01-31";
+    cluster.refuses(0, empty, "the period is empty");
+    cluster.run(0, "audit list --until 0");
     cluster.refuses(0, "audit list --limit 1", "more than 1 events match");
     cluster.write(
         "entries.yaml",

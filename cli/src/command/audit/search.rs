@@ -110,13 +110,18 @@ impl ListArgs {
 
 pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(), Failure> {
     let query = args.query(context.now());
-    if args.until.is_some() && query.until_ms <= query.since_ms {
+    // An end of 0 means that there is none.
+    let has_end = query.until_ms != 0;
+    if has_end && query.until_ms < query.since_ms {
         let [since, until] = [query.since_ms, query.until_ms].map(Timestamp::from_unix_millis);
         return Err(Failure::new(
             "MM-3532",
             Exit::Usage,
             format!("{until} is not after {since}"),
         ));
+    }
+    if has_end && query.until_ms == query.since_ms {
+        print_note("warning: the period is empty, because --until is the same as --since");
     }
     for problem in args.actions.iter().filter_map(|one| unknown_action(one)) {
         print_note(&format!("warning: {problem}"));
