@@ -101,7 +101,6 @@ impl Workload {
     fn first_run(&self, url: &str, line: &str) -> String {
         wait_until("the login is accepted", Duration::from_secs(60), || {
             let (code, text) = self.shell(url, line);
-            eprintln!("{text}");
             (code == 0).then_some(text)
         })
     }
