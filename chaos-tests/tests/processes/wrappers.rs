@@ -277,10 +277,14 @@ fn a_command_is_a_job_of_an_interactive_shell() {
         print "started\n";
         select undef, undef, undef, 0.05 for 1 .. 1200;"#;
     std::fs::write(test.home.path().join("job"), script).unwrap();
-    for wrapper in [DIRECT, RUN, EXCHANGE, DEV] {
+    // Each shell has one token to exchange.
+    let start_shell = || {
         let mut terminal = test.command("timeout 120 script --quiet --flush /dev/null --command");
         terminal.arg("exec bash --norc --noediting -i +o history");
-        let mut shell = Job::start(terminal);
+        Job::start(terminal)
+    };
+    for wrapper in [DIRECT, RUN, EXCHANGE, DEV] {
+        let mut shell = start_shell();
         shell.types(&format!("{wrapper} perl job\n"));
         shell.shows("started");
         let pids = std::fs::read_to_string(test.home.path().join("pids")).unwrap();
@@ -306,8 +310,11 @@ fn a_command_is_a_job_of_an_interactive_shell() {
         shell.types("input\n");
         shell.shows("got input");
         shell.shows("status 5");
+        shell.types("exit\n");
+        shell.child.wait().unwrap();
 
         // A nested shell has its own process group, and needs the terminal back after `fg`.
+        let mut shell = start_shell();
         shell.types(&format!(
             "LEVEL=inner {wrapper} bash --norc --noediting +o history\n"
         ));
