@@ -177,7 +177,7 @@ class Role(unittest.TestCase):
         self.assertEqual(self.play("-e", typo, fails_with="failed to validate"), [])
         unusable = json.dumps({"extra": {"upstream": {"disk": {"certificate": "/missing.pem", "key": "/missing.key"}}}})
         self.assertEqual(self.play("-e", unusable, fails_with="failed to validate"), [])
-        self.assertRegex(self.output, r"errors +none.*critical")
+        self.assertRegex(self.output, r"critical +upstream.*MM-3910")
         self.assertEqual(self.lifetimes(), before)
 
     def replace_a_lost_disk(self):
