@@ -106,7 +106,8 @@ const GITHUB_ADDED: PlatformClaims = PlatformClaims {
     kind: GITHUB.kind,
     owners: claims!["enterprise_id"],
     others: claims!["enterprise"],
-    named: None,
+    // Dependabot's update jobs, which can run the code of dependencies.
+    named: Some(("event_name", &["dynamic"])),
 };
 
 const GITLAB_ADDED: PlatformClaims = PlatformClaims {
@@ -625,6 +626,7 @@ mod tests {
             "check_suite",
             "discussion",
             "discussion_comment",
+            "dynamic",
             "fork",
             "gollum",
             "issue_comment",
