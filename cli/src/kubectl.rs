@@ -40,11 +40,11 @@ const PLUGIN: &str = "kubectl-mintmark";
     arg_required_else_help = true,
     after_help = "\
 Examples:
-  kubectl mintmark explain pod web-0 -n shop       why this pod has an identity or not
+  kubectl mintmark explain pod web-0 -n shop       explain a pod's identities
   kubectl mintmark entry list
-  kubectl mintmark doctor                          find out what is wrong or not yet safe
+  kubectl mintmark doctor                          diagnose faults and insecure settings
 
-You need the right to use `kubectl exec` in the namespace of Mintmark."
+The plugin requires permission to run `kubectl exec` in the namespace where Mintmark is installed."
 )]
 pub struct PluginCli {
     #[command(flatten)]

@@ -50,7 +50,7 @@ pub struct ConnectArgs {
         help_heading = "Connection"
     )]
     pub directory: Option<PathBuf>,
-    /// Admin socket of a ca-server.
+    /// Admin socket of a server.
     #[arg(
         long,
         global = true,
@@ -91,7 +91,7 @@ pub struct ConnectArgs {
         help_heading = "Other clusters"
     )]
     pub servers: Vec<String>,
-    /// Context created by `mintmark context add`; `local` selects this machine's cluster.
+    /// Context created by `mintmark context create`; `local` selects this machine's cluster.
     #[arg(
         long,
         global = true,

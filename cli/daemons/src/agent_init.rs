@@ -69,15 +69,15 @@ pub struct InitArgs {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Attestor {
-    /// The identity of an EC2 instance.
+    /// EC2 instance identity document.
     AwsIid,
-    /// An AWS IAM role.
+    /// AWS IAM role.
     AwsIam,
-    /// The identity of a Google Compute Engine VM.
+    /// Google Compute Engine instance identity token.
     GcpIit,
-    /// The identity of an Azure VM.
+    /// Azure VM identity.
     AzureImds,
-    /// An enrolled TPM.
+    /// Enrolled TPM.
     Tpm,
 }
 

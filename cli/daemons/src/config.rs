@@ -36,10 +36,10 @@ const DAEMON_FAILED: &str = "MM-3016";
 pub enum ConfigCommand {
     /// Validate the configuration of a server, an agent or `mintmark export` without starting it.
     #[command(after_help = "\
-The command also reads the files that the configuration names. It contacts no key service and tries no PIN.
+Files that the configuration refers to are checked too. No key service is contacted, and no PIN is tried.
 
-The exit code is 2 if the daemon would refuse the file, or a finding is critical. Other findings leave it at 0, such as a
-join token file that does not exist yet, or a kubelet or container engine that does not answer on this machine.
+The exit code is 2 if the daemon would reject the file or a finding is critical. It is 0 for other findings, such as a
+join token file that does not exist yet, or an unreachable kubelet or container engine.
 
 Examples:
   mintmark config check /etc/mintmark/server.toml

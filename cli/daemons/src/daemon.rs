@@ -25,8 +25,8 @@ pub enum ServerCommand {
     Run(RunArgs),
     /// Create the root certificate for a key in a KMS or HSM, or a CSR for that key.
     #[command(after_help = "\
-Run this once, on one server. It signs with the key that `upstream.key_service` names, and writes the file that
-`certificate` names there. See docs/guides/root-in-hsm.md.
+Run this once, on one server. It signs with the key configured in `upstream.key_service`, and writes the result to the
+`certificate` path in that table. See docs/guides/root-in-hsm.md.
 
 Examples:
   mintmark server root-certificate --config /etc/mintmark/server.toml

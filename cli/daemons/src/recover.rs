@@ -24,13 +24,13 @@ use crate::backup::restore_report::{print_restore_report, restore_failure, with_
 use crate::backup::{LostDenialsArgs, api_key_ids, check_no_server_runs};
 use crate::stopped_server::{give_files_to_service_user, load_stopped_server_config};
 
-/// What is to be recovered.
+/// Arguments of `mintmark cluster recover`.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// Configuration file of the remaining server.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// What is known of the time that is lost.
+    /// Handling of denials that only the lost servers recorded.
     #[command(flatten)]
     pub lost: LostDenialsArgs,
     /// Continue even if another server of this cluster is still running.

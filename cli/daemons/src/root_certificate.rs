@@ -22,10 +22,10 @@ const MODE_PUBLIC: u32 = 0o644;
 /// Arguments of `mintmark server root-certificate`.
 #[derive(Debug, Args)]
 pub struct RootCertificateArgs {
-    /// Server configuration with the table `upstream.key_service`.
+    /// Server configuration file with an `upstream.key_service` table.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// How long the root is valid.
+    /// TTL of the root certificate.
     #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = parse_ttl)]
     ttl: Duration,
     /// Write a CSR for another CA to this file, instead of a self-signed root.

@@ -47,7 +47,12 @@ pub struct SetupArgs {
     #[arg(long)]
     pub foreground: bool,
     /// How long to wait for the daemon to become ready.
-    #[arg(long, default_value = "2m", value_name = "DURATION")]
+    #[arg(
+        long = "timeout",
+        alias = "wait",
+        default_value = "2m",
+        value_name = "DURATION"
+    )]
     pub wait: Seconds,
 }
 

@@ -10,12 +10,13 @@ use mintmark_client::remote::RemoteCluster;
 use crate::checks::check_cluster;
 use crate::finding::{Finding, Severity, report_findings};
 
-/// Where to look, and what counts as a failure.
+/// Arguments of `mintmark doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-It looks at the server and the agent of this machine, and through the server at all others: which
-are down, slow, sealed, out of room, or have a wrong clock. It commits an empty command to prove that
-the cluster works. Each finding names its machine and the command that fixes it.
+The command checks the local server and agent, and reports other servers and agents that are down, slow, sealed, low on
+disk space or affected by clock skew. It commits an empty write to test the quorum. Each finding names the affected
+machine and the command that fixes it.
+
 The exit code is 8 when a finding is at least as severe as --fail-on.
 
 Examples:
@@ -23,10 +24,10 @@ Examples:
   mintmark doctor --fail-on warning -o json
   mintmark doctor --config ./server.toml")]
 pub struct DoctorArgs {
-    /// Configuration of a server or agent that is not in the usual place. Can be repeated.
+    /// Server or agent configuration file in a non-default location. Can be repeated.
     #[arg(long, value_name = "FILE")]
     pub config: Vec<PathBuf>,
-    /// The least severity that makes the command fail.
+    /// Minimum severity that makes the command fail.
     #[arg(long, value_enum, default_value = "critical", value_name = "SEVERITY")]
     pub fail_on: Severity,
 }

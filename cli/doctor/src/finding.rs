@@ -51,18 +51,18 @@ pub const BACKUP_INSTRUCTIONS: [&str; 2] = [
     "mintmark backup create cluster.backup --recipient RECIPIENT # on a server",
 ];
 
-/// What a finding means for the cluster.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// As it should be.
+    /// The check passed.
     #[value(skip)]
     Ok,
-    /// Good to know.
+    /// No action is required.
     Info,
-    /// It works, but is at risk.
+    /// The service works but is at risk.
     Warning,
-    /// It does not work, or soon will not.
+    /// The service is failing or about to fail.
     Critical,
 }
 

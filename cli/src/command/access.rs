@@ -31,14 +31,14 @@ Examples:
   mintmark access review --within 90d
   mintmark access review --all -o json
 
-A grant with a review date lapses then, unless it is confirmed.")]
+A grant lapses on its review date unless it is confirmed.")]
     Review(ReviewArgs),
     /// Confirm grants, keeping them valid until their next review.
     #[command(after_help = "\
 Examples:
   mintmark access confirm 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d
   mintmark access confirm 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d --review-by 180d
-  mintmark grant delete 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d        ends one instead")]
+  mintmark grant delete 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d        revoke the grant instead")]
     Confirm(ConfirmArgs),
 }
 
@@ -60,7 +60,7 @@ pub struct ConfirmArgs {
     #[arg(value_name = "GRANT_ID", required = true)]
     ids: Vec<GrantId>,
     /// When the next review is due, as a duration such as 90d or a date.
-    #[arg(long, value_name = "END", default_value = "90d")]
+    #[arg(long, value_name = "TIME", default_value = "90d")]
     review_by: EndTime,
 }
 

@@ -36,10 +36,10 @@ pub enum AgentCommand {
     Run(crate::without_daemons::DaemonCommand),
     /// Set up an agent on this machine.
     #[command(after_help = "\
-`mintmark token generate` and `mintmark init` print the whole line. It writes the configuration and starts the agent,
-with systemd where that runs.
+`mintmark token create` and `mintmark init` print this command with all its flags. It writes the configuration and starts
+the agent, under systemd if available.
 
-Examples:
+Example:
   mintmark agent init --server ca1.example.org:8081 --trust-domain example.org --pin 5f0c… --token-file -")]
     #[cfg(feature = "daemons")]
     Init(agent_init::InitArgs),
@@ -59,7 +59,7 @@ Examples:
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
-    /// Ban an agent from receiving SVIDs or attesting again, until it is evicted.
+    /// Ban an agent from receiving SVIDs or attesting again, until it is deleted.
     #[command(
         after_help = "Examples:\n  mintmark agent ban node/web-1\n  mintmark agent ban spiffe://example.org/spire/agent/join_token/…"
     )]
@@ -67,29 +67,31 @@ Examples:
         /// Agent to ban: its SPIFFE ID, the last characters of the ID, or its node name.
         id: String,
     },
-    /// Evict an agent and delete its record. The node has to attest again, or needs a new join token.
+    /// Evict an agent and lift any ban. To rejoin, the node must attest again or use a new join token.
     #[command(
-        after_help = "Example:\n  mintmark agent evict spiffe://example.org/spire/agent/join_token/…"
+        after_help = "Example:\n  mintmark agent delete spiffe://example.org/spire/agent/join_token/…"
     )]
+    #[command(name = "delete", alias = "evict")]
     Evict {
         /// Agent to evict: its SPIFFE ID, the last characters of the ID, or its node name.
         id: String,
     },
-    /// Let a cloud VM join once more with its identity document.
+    /// Allow a cloud VM to attest again with its identity document.
     #[command(after_help = "\
-SPIRE's agents present a document that can be replayed, so it counts once per VM. Readmit the VM if its agent has lost its
-data or was evicted. This evicts the agent that joined with the document. An agent with fresh evidence never needs it.
+SPIRE agents present a document that can be replayed, so it is accepted only once per VM. Readmit the VM if its agent lost
+its data or was evicted. This evicts the agent that attested with the document. Agents that present fresh evidence never
+need to be readmitted.
 
 Example:
   mintmark agent readmit aws_iid:123456789012/eu-west-1/i-0123456789abcdef0")]
     Readmit {
-        /// The VM, as the refusal in its agent's log names it.
+        /// VM to readmit, as named in the attestation error in its agent's log.
         instance: String,
     },
-    /// Remove agents whose SVIDs expired long ago.
+    /// Delete agents whose SVIDs expired long ago.
     #[command(after_help = "\
-An agent that was switched off rejoins automatically within 30 days. Once it is removed, it needs a new join token.
-Banned agents stay, and so do their bans.
+An agent that was offline for up to 30 days rejoins automatically. After it is pruned, it needs a new join token. Banned
+agents are never pruned.
 
 Examples:
   mintmark agent prune --expired-for 30d --dry-run

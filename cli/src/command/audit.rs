@@ -30,22 +30,22 @@ pub enum AuditCommand {
     #[command(after_help = "\
 Examples:
   mintmark audit tail
-  mintmark audit tail --limit 100                 the last hundred
+  mintmark audit tail --limit 100                 the last 100 events
   mintmark audit tail --from 0 -o json > audit.jsonl
-  mintmark audit tail --follow --from 1742        resumes after leaf 1741")]
+  mintmark audit tail --follow --from 1742        resume after event 1741")]
     Tail(TailArgs),
     /// Search audit events by identity, certificate, agent, entry, actor, action or time.
     #[command(after_help = "\
 Examples:
   mintmark audit list --spiffe-id spiffe://example.org/web --since 24h
   mintmark audit list --serial 5ECB4887A28169D0A5C1
-                                                  whose certificate is it?
+                                                  find the owner of a certificate
   mintmark audit list --agent spiffe://example.org/spire/agent/join_token/… -o json
   mintmark audit list --action 'entry.*' --since 2027-01-01
-  mintmark audit list --changes --latest 10       who changed something last?
+  mintmark audit list --changes --latest 10       the latest changes, and who made them
   mintmark audit list --denied --latest 10
 
-A leaf has to match all the flags that you give.")]
+An event must match all filters.")]
     List(search::ListArgs),
     /// Show which SVIDs of an identity were valid at a given time, and which agents held them.
     #[command(after_help = "\
@@ -60,45 +60,45 @@ Examples:
   mintmark audit verify --vkey 'example.org/audit/1+…' -o json
   mintmark audit verify --consistency local       the log of one server, even without a quorum
 
-With a proof, a copy of the log or exported evidence, no server is asked. It takes the log's public key:
+To verify a proof, a copy of the log or exported evidence without contacting a server, pass the log's public key:
   mintmark audit verify svid.tlog-proof --svid svid.pem --vkey 'example.org/audit/1+…'
   mintmark audit verify ./log --vkey 'example.org/audit/1+…' --from 5000 --limit 100 --print
   mintmark audit verify https://audit.example.org/1 --vkey 'example.org/audit/1+…' \\
       --seen last-checkpoint
 
-With a policy, enough witnesses must have cosigned the log too:
+To also require cosignatures from witnesses, pass a policy:
   mintmark audit verify https://audit.example.org/1 --policy example.policy
 
-The exit code is 8 if the log does not verify; the output says which leaf is wrong, or which witness is missing.")]
+The exit code is 8 if the log does not verify; the output identifies the invalid event or the missing witness.")]
     Verify(verify::VerifyArgs),
     /// Print an inclusion proof for an SVID that can be verified without access to the cluster.
     #[command(after_help = "\
 Examples:
   mintmark audit prove svid.pem > svid.tlog-proof
   mintmark audit prove svid.pem --source ./log --vkey 'example.org/audit/1+…'
-                                                  from a copy of the log that has the leaves
+                                                  use a copy of the log that includes the events
 
-The proof has the form of C2SP tlog-proof. It contains the leaf of this SVID, and no other.")]
+The proof is in the C2SP tlog-proof format. It reveals only this SVID's event.")]
     Prove(prove::ProveArgs),
     /// Copy the log to a directory of static files for a web server. Run it again to update the copy.
     #[command(after_help = "\
 Examples:
-  mintmark audit copy /srv/www/log                hashes and checkpoint: for everybody
-  mintmark audit copy ./log --leaves              the leaves too: they say who got which identity
+  mintmark audit copy /srv/www/log                hashes and checkpoint only; safe to publish
+  mintmark audit copy ./log --leaves              include the events, which reveal identities
   mintmark audit copy ./log --source https://audit.example.org/1 \\
       --vkey 'example.org/audit/1+…'
 
-The files have the layout of C2SP tlog-tiles. Everything is checked before it is written.")]
+The files use the C2SP tlog-tiles layout. All data is verified before it is written.")]
     Copy(copy::CopyArgs),
     /// Scan the log for suspicious activity, such as failed sign-ins, minted SVIDs and new admins.
     #[command(after_help = "\
 Examples:
   mintmark audit detect --since 30d
-  mintmark audit detect --since 30d --rules ./my-rules      ours, and those in a folder
+  mintmark audit detect --since 30d --rules ./my-rules      add your own rules to the built-in ones
   mintmark audit detect --file audit.jsonl --rules rule.yaml
 
-The rules are in the form of Sigma, which other systems that read logs know too. The leader of the cluster runs the same
-rules all the time. The exit code is 8 if a rule of level high or critical found something.")]
+Rules use the Sigma format, which many SIEMs also support. The cluster's leader evaluates the same rules continuously.
+The exit code is 8 if a rule with level high or critical matches.")]
     Detect(detect::DetectArgs),
     /// Export a time range of the log to a self-contained, verifiable archive.
     #[command(after_help = "\
@@ -106,8 +106,8 @@ Examples:
   mintmark audit export case-17.tar --since 2027-01-01 --until 2027-02-01
   mintmark audit export today.tar --since 24h
 
-The file holds the leaves of that time, the signed checkpoint, the hashes that prove the leaves, the trust bundle and the
-server's configuration without its secrets. Check it with `mintmark audit verify FILE --vkey KEY`.")]
+The archive contains the events in the time range, their inclusion proofs, the signed checkpoint, the trust bundle and the
+server's configuration with secrets redacted. Verify it with `mintmark audit verify FILE --vkey KEY`.")]
     Export(export::ExportArgs),
 }
 

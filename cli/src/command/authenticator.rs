@@ -33,22 +33,24 @@ pub const BROWSER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub enum AuthenticatorCommand {
     /// Register an authenticator for approvals, using your browser.
     #[command(after_help = "\
-An authenticator is a security key, a phone or a computer that verifies a PIN or biometrics. If approvals are on,
-another operator has to approve this.
+An authenticator is a security key, a phone or a computer that verifies a PIN or biometrics. If approvals are enabled,
+another operator must approve the registration.
 
 If the browser runs on another machine, forward a port: `ssh -L 8400:127.0.0.1:8400 HOST`, then add --callback-port 8400.
 
 Examples:
-  mintmark authenticator add --name 'blue security key'
-  mintmark authenticator add --name laptop --no-browser")]
+  mintmark authenticator create --name 'blue security key'
+  mintmark authenticator create --name laptop --no-browser")]
+    #[command(name = "create", alias = "add")]
     Add(AddArgs),
     /// List your authenticators, or all authenticators if you have cluster-wide read access.
     #[command(after_help = "Example:\n  mintmark authenticator list")]
     List,
     /// Revoke an authenticator permanently. It cannot be registered again.
     #[command(
-        after_help = "Example:\n  mintmark authenticator withdraw 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
+        after_help = "Example:\n  mintmark authenticator delete 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
     )]
+    #[command(name = "delete", alias = "withdraw")]
     Withdraw {
         /// Authenticator ID, from `mintmark authenticator list`.
         #[arg(value_name = "AUTHENTICATOR_ID")]

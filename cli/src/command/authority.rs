@@ -42,7 +42,7 @@ pub enum AuthorityCommand {
     },
     /// Print the CSR that an offline CA signs to create the next X.509 authority.
     #[command(after_help = "\
-The cluster creates the key and keeps it in its vault. The command prints the same CSR until you import
+The cluster generates the key and stores it in its vault. The command prints the same CSR until you import
 its certificate. Run it on a server.
 
 Example:
@@ -58,14 +58,14 @@ Example:
     Import(offline::ImportArgs),
     /// Rotate the authorities and reissue the SVIDs they signed, without downtime.
     #[command(after_help = "\
-The cluster prepares new authorities, activates them when every agent knows them, and taints the old
+The cluster prepares new authorities, activates them once every agent trusts them, and taints the old
 ones, so that agents renew the SVIDs they signed. It revokes the old X.509 authority once no agent has an
 SVID that it signed. That takes less than a minute if all agents are connected. The old JWT authority
-leaves when the last token that it signed has expired. If federation partners poll the bundle endpoint,
+is removed when the last token that it signed expires. If federation partners poll the bundle endpoint,
 the new authorities first wait until partners have fetched them, 15 minutes by default.
 
-The cluster does this automatically, so you can stop the command at any time. Repeat it to see how far the
-rotation has got. SVIDs that you minted yourself are not replaced.
+The rotation runs on the servers, so you can interrupt the command at any time. Run it again to see the
+progress. Minted SVIDs are not reissued.
 
 Examples:
   mintmark authority rotate --wait
@@ -94,12 +94,12 @@ Examples:
     },
     /// Revoke a tainted authority permanently. The cluster rejects everything it signed.
     #[command(after_help = "\
-Only a tainted authority can be revoked, and only after another has taken its place. The authority leaves
+Only a tainted authority can be revoked, and only after its successor is active. It is removed from
 the trust bundle, so a workload that still has an old SVID is rejected until its agent has fetched a new
 one.
 
 Under an upstream authority, workloads trust the upstream root. They still accept what the revoked
-authority signed, and whatever its key signs, until its certificate expires. To end that sooner, replace
+authority signed, and whatever its key signs, until its certificate expires. To distrust it sooner, replace
 the root.
 
 Example:

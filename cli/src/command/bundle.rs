@@ -25,8 +25,8 @@ pub enum BundleCommand {
 Examples:
   mintmark bundle show > bundle.pem
   mintmark bundle show --format spiffe > bundle.json
-  mintmark bundle show --format jwks > keys.json  to upload to a service that verifies JWT-SVIDs
-  mintmark bundle show -o json                    with all its metadata
+  mintmark bundle show --format jwks > keys.json  for a service that verifies JWT-SVIDs
+  mintmark bundle show -o json                    include all metadata
   mintmark bundle show --trust-domain partner.example")]
     Show {
         /// Bundle format. With -o json or yaml, the PEM text is printed as a field.

@@ -25,25 +25,25 @@ use self::settings::SettingsArgs;
 use self::witnesses::WitnessesArgs;
 use super::authority;
 
-/// Commands about the cluster.
+/// Subcommands of `mintmark cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Test a commit, and show the members of the cluster and the state of the responding server.
+    /// Show the cluster's servers and health, and test that it can commit a write.
     #[command(
         after_help = "Examples:\n  mintmark cluster status\n  mintmark cluster status -o json"
     )]
     Status,
     /// Remove a server permanently, whether it is running or lost.
     #[command(after_help = "\
-A running server stops automatically, and its data cannot be used again. The cluster replaces its
-authorities and the data key of its vault, because the removed server may still have them. To replace
-a server that still runs, let the new one join first: `mintmark token server`.
+A running server stops automatically, and its data cannot be used again. The cluster rotates its
+authorities and the data key of its vault, because the removed server may still hold them. To replace
+a running server, add the new one first with `mintmark token server`.
 
-If the server was compromised, add --compromised. Then the trust-domain key, which authenticates servers, is
-replaced as well. You can also do that later, when the server has left. See docs/runbooks/compromise.md.
+If the server was compromised, add --compromised to also rotate the trust domain key, which authenticates
+servers. This also works after the server has been removed. See docs/runbooks/compromise.md.
 
-Do not remove a server that is only down: start it again. The command is refused if the cluster would stop without the
-server, because too few of the others are reachable.
+If a server is only temporarily down, restart it instead. The command fails if the remaining reachable servers would not
+form a quorum.
 
 Examples:
   mintmark cluster status
@@ -53,7 +53,7 @@ Examples:
     /// Finish an upgrade now, instead of a day after the last server was upgraded.
     #[command(after_help = "\
 A new release may store data in a format that older ones cannot read. The cluster starts to use it a day after every
-server runs the new release. Until then you can go back to the previous release. Afterwards, older servers can neither
+server runs the new release. Until then, you can roll back to the previous release. Afterwards, older servers can neither
 start nor join.
 
 Example:
@@ -71,12 +71,12 @@ Examples:
     MigrateKek(MigrateKekArgs),
     /// Resume issuing after the servers' data was restored from an older copy.
     #[command(after_help = "\
-When agents show certificates that the servers do not remember, the servers stop issuing, and report it in
-`mintmark cluster status`. If you restored an older copy of their data on purpose, confirm it. Agents then return by
-themselves.
+When agents present certificates that the servers have no record of, the servers stop issuing and report it in
+`mintmark cluster status`. If you deliberately restored an older copy of their data, confirm it with this command. Agents
+then reconnect automatically.
 
-Bans, deletions and revocations made after the copy are lost, unless you name a copy of the audit log. --dry-run shows
-those that it contains.
+Bans, deletions and revocations made after the copy are lost unless you pass a copy of the audit log with --audit.
+Preview them with --dry-run.
 
 Examples:
   mintmark cluster confirm-restore --audit /var/log/mintmark/audit.jsonl
@@ -86,31 +86,31 @@ Examples:
     /// Resume issuing after the servers' data was restored from an older copy.
     #[cfg(not(feature = "daemons"))]
     ConfirmRestore(crate::without_daemons::DaemonCommand),
-    /// Make this server the only one of its cluster, after most of the others were permanently lost.
+    /// Recover from a permanent loss of quorum by making this server the only member of the cluster.
     #[command(after_help = "\
-Run this on the remaining server, while it is stopped. Changes that only the lost servers had are gone. Start the
-server afterwards, and let new ones join with `mintmark token server`.
+Stop the remaining server and run this on it. Changes that were not replicated to it are lost. Then start the
+server, and add new ones with `mintmark token server`.
 
 Example:
   mintmark cluster recover --config /etc/mintmark/server.toml --accept-lost-denials")]
     #[cfg(feature = "daemons")]
     Recover(recover::RecoverArgs),
-    /// Make this server the only one of its cluster, after most of the others were permanently lost.
+    /// Recover from a permanent loss of quorum by making this server the only member of the cluster.
     #[cfg(not(feature = "daemons"))]
     Recover(crate::without_daemons::DaemonCommand),
     /// Show or change the cluster-wide settings.
     #[command(after_help = "\
-The first server's file decided the settings when it created the cluster. Since then only this command changes them.
+The first server's configuration file provides the initial settings. Editing that file later has no effect on them.
 
 Examples:
   mintmark cluster settings
-  mintmark cluster settings --ttl-x509-svid 30m --ttl-agent-svid 30m
+  mintmark cluster settings --x509-svid-ttl 30m --agent-svid-ttl 30m
   mintmark cluster settings --pq hybrid")]
     Settings(SettingsArgs),
     /// Show or change the witnesses that cosign the audit log.
     #[command(after_help = "\
-A witness is a third party that confirms that the audit log is append-only, and that all readers see the same log. A partner can run
-one with the command `witness`. The file for --policy has the syntax of C2SP tlog-policy:
+A witness is a third party that confirms that the audit log is append-only, and that all readers see the same log. A
+partner can run one with `mintmark witness run`. The --policy file uses the C2SP tlog-policy format:
 
   witness partner partner.example/witness+1a2b3c4d+BA… https://witness.partner.example
   quorum partner
@@ -118,10 +118,10 @@ one with the command `witness`. The file for --policy has the syntax of C2SP tlo
 Examples:
   mintmark cluster witnesses
   mintmark cluster witnesses --policy witnesses.policy
-  mintmark cluster witnesses --mode strict --limit 30m")]
+  mintmark cluster witnesses --mode strict --timeout 30m")]
     Witnesses(WitnessesArgs),
     /// List the authorities and their states, as `mintmark authority list` does.
-    #[command(after_help = "Example:\n  mintmark cluster authorities -o wide")]
+    #[command(hide = true)]
     Authorities(ConsistencyArgs),
 }
 

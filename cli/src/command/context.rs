@@ -24,11 +24,12 @@ use mintmark_proto::statement::VerifiedStatement;
 pub enum ContextCommand {
     /// Authenticate a cluster's servers and save the cluster as a named context.
     #[command(after_help = "\
-On a server, `mintmark context invite` prints the whole line, with the trust domain and the pin of its key. Without a pin, the
-servers have to present an SVID that the trust bundle of your own identity verifies. Their pin is remembered from then on.
+Run `mintmark context invite` on a server to print this command with the trust domain and its pin. Without --pin, the
+servers are verified against the trust bundle of your own identity, and their pin is saved for later connections.
 
 Example:
-  mintmark context add prod --server ca1.example.org --identity ./ops-tls --use")]
+  mintmark context create prod --server ca1.example.org --identity ./ops-tls --use")]
+    #[command(name = "create", alias = "add")]
     Add(AddArgs),
     /// Set the default context.
     #[command(after_help = "\
@@ -43,8 +44,9 @@ Examples:
     /// List contexts.
     #[command(after_help = "Example:\n  mintmark context list")]
     List,
-    /// Remove a context and its saved sign-in session.
-    #[command(after_help = "Example:\n  mintmark context remove prod")]
+    /// Delete a context and its saved sign-in session.
+    #[command(after_help = "Example:\n  mintmark context delete prod")]
+    #[command(name = "delete", alias = "remove")]
     Remove {
         /// Context name.
         #[arg(value_name = "NAME")]
@@ -69,7 +71,7 @@ pub struct AddArgs {
     #[arg(long, value_name = "NAME", requires = "pin")]
     trust_domain: Option<TrustDomain>,
     /// Hash of the trust domain key, as shown by `mintmark cluster status`.
-    #[arg(long, value_name = "HEX", value_parser = trust::parse_pin, requires = "trust_domain")]
+    #[arg(long, value_name = "PIN", value_parser = trust::parse_pin, requires = "trust_domain")]
     pin: Option<TrustDomainKeyPin>,
     /// Make this the default context.
     #[arg(long = "use")]

@@ -21,11 +21,11 @@ use super::grant::EndTime;
 pub enum DelegationCommand {
     /// Allow a workload to obtain tokens to act on your behalf.
     #[command(after_help = "\
-This ends with your session: when you sign out, sign in again, or after twelve hours. You need the role tenant, developer or
-admin for the workload.
+The delegation ends with your session: when you sign out or sign in again, or after 12 hours. It requires the tenant,
+developer or admin role for the workload.
 
 Example:
-  mintmark delegation create spiffe://example.org/assistant --audience https://mail.example.org --until 2h")]
+  mintmark delegation create spiffe://example.org/assistant --audience https://mail.example.org --expires-at 2h")]
     Create {
         /// SPIFFE ID of the workload.
         #[arg(value_name = "SPIFFE_ID")]
@@ -34,18 +34,19 @@ Example:
         #[arg(long)]
         audience: String,
         /// When the delegation expires, such as 2h (default: when your session ends).
-        #[arg(long, value_name = "TIME")]
+        #[arg(long = "expires-at", alias = "until", value_name = "TIME")]
         until: Option<EndTime>,
-        /// Delegate only to this entry of the workload; repeatable (default: its current entries, without temporary
-        /// ones if it has others).
-        #[arg(long = "entry", value_name = "ENTRY_ID")]
+        /// Delegate only to this entry of the workload. Can be repeated (default: its current entries, excluding
+        /// temporary ones if it has others).
+        #[arg(long = "entry-id", alias = "entry", value_name = "ENTRY_ID")]
         entry_ids: Vec<String>,
     },
     /// List the workloads that may act on your behalf.
     #[command(after_help = "Example:\n  mintmark delegation list")]
     List,
     /// Revoke a delegation. Tokens already issued expire within five minutes.
-    #[command(after_help = "Example:\n  mintmark delegation end spiffe://example.org/assistant")]
+    #[command(after_help = "Example:\n  mintmark delegation delete spiffe://example.org/assistant")]
+    #[command(name = "delete", alias = "end")]
     End {
         /// SPIFFE ID of the workload.
         #[arg(value_name = "SPIFFE_ID")]

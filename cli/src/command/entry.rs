@@ -53,7 +53,7 @@ Examples:
   mintmark entry create --file entries.yaml
   generate-entries | mintmark entry create --file -
 
-A file in YAML or JSON, whose keys are the names of the flags with _ for -:
+The file is YAML or JSON. Its keys are the flag names, with underscores instead of hyphens:
   entries:
     - spiffe_id: spiffe://example.org/web
       parent_id: spiffe://example.org/node/a
@@ -61,7 +61,7 @@ A file in YAML or JSON, whose keys are the names of the flags with _ for -:
     Create(CreateArgs),
     /// Show an entry.
     #[command(after_help = "\
-The `revision` of an entry goes up with each change. That of a new entry may be above 1, because it begins above those of
+An entry's `revision` increases with each change. A new entry may start above 1, because its revision exceeds those of
 all deleted entries.
 
 Example:
@@ -78,13 +78,13 @@ Examples:
   mintmark entry list
   mintmark entry list --selector unix:uid:1000 -o wide
   mintmark entry list --spiffe-id spiffe://example.org/web -o json
-  mintmark entry list --consistency local         what this server knows, even without a quorum")]
+  mintmark entry list --consistency local         read this server's state, even without a quorum")]
     List(FilterArgs),
     /// Update an entry. Unspecified fields are left unchanged.
     #[command(after_help = "\
---selector replaces all selectors that the entry has: repeat the flag for each one that it needs.
+--selector replaces all of the entry's selectors, so repeat it for each selector to keep.
 
-If a file has the `revision` of an entry, and the entry has changed since, it is not updated (exit code 6).
+If a file specifies a `revision` and the entry has changed since, the update fails (exit code 6).
 
 Examples:
   mintmark entry update 6f1c… --x509-svid-ttl 5m
@@ -94,16 +94,16 @@ Examples:
     /// Create or update entries to match files. Entries that already match are left unchanged.
     #[command(after_help = "\
 Examples:
-  mintmark entry apply -f entries/                 all YAML and JSON files of a directory
+  mintmark entry apply -f entries/                 all YAML and JSON files in a directory
   mintmark entry apply -f entries/ --prune --dry-run
   generate-entries | mintmark entry apply -f -
 
-An entry is found by its `id`, else by its SPIFFE ID, parent and selectors together. If you change the selectors in a
-file, the entry that was created from it changes: processes that no longer match lose the identity. If you change the
-parent, a new entry is created. The old one stays, and the command lists it, as it does with entries that another user
-created for the same SPIFFE ID and the same parent or selectors.
+Entries are matched by `id`, or otherwise by SPIFFE ID, parent and selectors. Changing the selectors in a file updates the
+entry created from it, and processes that no longer match lose the identity. Changing the parent creates a new entry. The
+old entry is kept and reported, as are entries that another user created with the same SPIFFE ID and the same parent or
+selectors.
 
-If a file has the `revision` of an entry, and the entry has changed since, nothing is applied (exit code 6).")]
+If a file specifies a `revision` and the entry has changed since, nothing is applied (exit code 6).")]
     Apply(apply::ApplyArgs),
     /// Show the differences between files and the cluster's entries.
     #[command(after_help = "\
@@ -151,7 +151,7 @@ pub struct FieldArgs {
     #[arg(long, value_name = "DURATION")]
     jwt_svid_ttl: Option<Seconds>,
     /// Federated trust domain for the workload to trust, from `mintmark federation list`. Can be repeated.
-    #[arg(long = "federates-with", value_name = "TRUST-DOMAIN")]
+    #[arg(long = "federates-with", value_name = "TRUST_DOMAIN")]
     federates_with: Vec<String>,
     /// DNS name to include in the X.509-SVID. Can be repeated up to 64 times.
     #[arg(long = "dns-name", value_name = "NAME")]

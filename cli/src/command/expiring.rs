@@ -12,8 +12,8 @@ const LIMIT_MAX: u32 = 1_000;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-It lists entries, join tokens, grants, API keys and upstream authorities. Agents and the cluster's own authorities renew
-what they have, so they are listed only when they are late.
+The list covers entries, join tokens, grants, API keys and upstream authorities. Agents and the cluster's own authorities
+renew automatically, so they appear only when a renewal is overdue.
 
 Examples:
   mintmark expiring

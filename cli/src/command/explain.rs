@@ -29,7 +29,7 @@ Examples:
   mintmark explain --who-can-obtain spiffe://example.org/web
   mintmark explain --secret db-password
 
-With -o wide it shows all entries that are near, and all selectors."
+Add -o wide to show all selectors and all entries that partially match."
 )]
 pub struct ExplainArgs {
     /// Explain the identities of a process on this node.

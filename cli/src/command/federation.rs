@@ -39,7 +39,7 @@ trust. It contains no secret. The server needs a bundle endpoint: set `federatio
 Example:
   mintmark federation invite > invitation.txt")]
     Invite,
-    /// Federate with another trust domain.
+    /// Federate with another trust domain, from its invitation, bundle endpoint or bundle file.
     #[command(after_help = "\
 Pass the output of the partner's `mintmark federation invite` with --invitation. Do not run it in a shell. The servers then poll
 the partner's bundle. Workloads receive it only if their entry names the trust domain, for example after
@@ -48,11 +48,12 @@ the partner's bundle. Workloads receive it only if their entry names the trust d
 If the partner does not run Mintmark, specify its endpoint, its bundle file, or both.
 
 Examples:
-  mintmark federation accept partner.example --invitation invitation.txt
-  mintmark federation accept partner.example --url https://ca.partner.example/bundle --profile https_web
-  mintmark federation accept partner.example --url https://ca.partner.example:8443 --profile https_spiffe \\
+  mintmark federation create partner.example --invitation invitation.txt
+  mintmark federation create partner.example --url https://ca.partner.example/bundle --profile https_web
+  mintmark federation create partner.example --url https://ca.partner.example:8443 --profile https_spiffe \\
       --endpoint-id spiffe://partner.example/spire/server --bundle partner.pem
-  mintmark federation accept partner.example --bundle partner.pem     only this bundle, until you change it")]
+  mintmark federation create partner.example --bundle partner.pem     a static bundle that is never refreshed")]
+    #[command(name = "create", alias = "accept")]
     Accept(AcceptArgs),
     /// List federated trust domains.
     #[command(
@@ -77,12 +78,13 @@ Example:
         /// Trust domain name.
         trust_domain: TrustDomain,
     },
-    /// Remove a federation. Workloads lose the bundle immediately.
+    /// Delete a federation. Workloads lose the bundle immediately.
     #[command(after_help = "\
-Entries can still name the trust domain. The other side still trusts this one until it does the same.
+Entries may still refer to the trust domain. The partner keeps trusting this cluster until it deletes its own federation.
 
 Example:
-  mintmark federation remove partner.example")]
+  mintmark federation delete partner.example")]
+    #[command(name = "delete", alias = "remove")]
     Remove {
         /// Trust domain name.
         trust_domain: TrustDomain,

@@ -29,7 +29,7 @@ const CHANGE_RULE: &str = "mintmark governance approvals";
 pub enum GovernanceCommand {
     /// Create the first admin grant, which enables roles and sign-in.
     #[command(after_help = "\
-This works only over a server's admin socket. A holder of the X.509-SVID of an admin entry keeps every right.
+This works only over a server's admin socket. Workloads with an admin entry keep full access.
 
 Examples:
   mintmark governance enable --who oidc:group:platform-admins
@@ -37,9 +37,9 @@ Examples:
     Enable(EnableArgs),
     /// Show or change the approval requirements for critical actions.
     #[command(after_help = "\
-Critical actions affect the whole cluster or grant privileges: revoke an authority, remove a server, change the settings,
-grant a role. By default, one admin can do them. With --require, other people have to approve them first. If you are the
-only operator, use --delay: then they happen later, and you can stop them.
+Critical actions affect the whole cluster or grant privileges, such as revoking an authority, removing a server, changing
+the settings or granting a role. By default, a single admin can perform them. With --require, other operators must approve
+them first. If you are the only operator, use --delay, which gives you time to cancel them.
 
 Examples:
   mintmark governance approvals
@@ -60,14 +60,14 @@ pub struct EnableArgs {
     #[arg(long, value_name = "SELECTOR", required = true)]
     who: Vec<Selector>,
     /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
-    #[arg(long, value_name = "END")]
+    #[arg(long, value_name = "TIME")]
     review_by: Option<EndTime>,
 }
 
 #[derive(Debug, Args)]
 pub struct ApprovalsArgs {
     /// Number of other people who must approve a critical action.
-    #[arg(long, value_name = "PEOPLE", value_parser = clap::value_parser!(u32).range(1..=5))]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=5))]
     require: Option<u32>,
     /// Instead of requiring approval, delay critical actions by this long so that they can be cancelled.
     #[arg(long, value_name = "DURATION", conflicts_with = "require")]

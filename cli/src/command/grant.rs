@@ -27,18 +27,20 @@ pub use self::end_time::EndTime;
 pub enum GrantCommand {
     /// Grant a role to everyone who matches the given selectors, or confirm an existing grant.
     #[command(after_help = "\
-If there is a grant for the same selectors, role and scope, this command updates it. That is how to confirm a grant after
-a review.
+If a grant with the same selectors, role and scope exists, it is updated, which also confirms it after a review.
+
+Use --reason to record a justification, such as a ticket number, as the basis of the grant. It is stored unencrypted, so do
+not include personal names.
 
 Selectors:
-  oidc:group:NAME    a group that the identity provider names at sign-in
+  oidc:group:NAME    a group reported by the identity provider at sign-in
   key:id:ID          an API key
   spiffe:id:ID       the SPIFFE ID of a workload or an operator
 
 Examples:
   mintmark grant create --who oidc:group:acme-leads --role tenant --scope /acme --review-by 90d
   mintmark grant create --who spiffe:id:spiffe://example.org/ci --role developer --scope /lab
-  mintmark grant create --who oidc:group:oncall --role security --until 8h --basis OPS-512
+  mintmark grant create --who oidc:group:oncall --role security --expires-at 8h --reason OPS-512
   mintmark grant create --file grants.toml
 
 A file has one table for each grant:

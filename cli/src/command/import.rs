@@ -33,12 +33,12 @@ pub enum ImportCommand {
 The command adds the missing records, and revokes imported authorities that the same SPIRE server has revoked. It reports
 differences and skipped records. Nothing changes on the SPIRE server, except with --both-ways.
 
-Examples, on the machine of the SPIRE server:
+Examples, on the SPIRE server's host:
   mintmark import spire --dry-run
   mintmark import spire --both-ways
   mintmark import spire --only authorities --both-ways     repeat this every hour while both systems run
 
-With files that SPIRE's command line has written:
+From files exported with the SPIRE CLI:
   spire-server entry show -output json > entries.json
   spire-server bundle show -output json > bundle.json
   spire-server bundle list -output json > others.json

@@ -47,11 +47,12 @@ Duties:
   none      no legal deadline applies
 
 Examples:
-  mintmark incident open 'API key of the build server leaked' --aware 09:40
-  mintmark incident open 'Laptop of an admin stolen' --duty gdpr --duty hipaa --contract 24h
-  mintmark incident open 'Test key committed to a repository' --duty none
+  mintmark incident create 'API key of the build server leaked' --aware 09:40
+  mintmark incident create 'Laptop of an admin stolen' --duty gdpr --duty hipaa --contract 24h
+  mintmark incident create 'Test key committed to a repository' --duty none
 
 The text is stored unencrypted, so do not include personal names. Metrics show the deadlines, and an alert warns of them.")]
+    #[command(name = "create", alias = "open")]
     Open(OpenArgs),
     /// Add a note to an incident, or mark a notification duty as done.
     #[command(after_help = "\
@@ -71,14 +72,17 @@ Examples:
         done: Option<DutyArg>,
     },
     /// List incidents with their next deadline.
+    #[command(after_help = "Example:\n  mintmark incident list")]
     List,
     /// Show an incident with its deadlines and notes.
+    #[command(after_help = "Example:\n  mintmark incident show 3")]
     Show {
         /// Incident number.
         #[arg(value_name = "NUMBER")]
         number: u64,
     },
     /// Close an incident. Its open deadlines remain until they are marked as done.
+    #[command(after_help = "Example:\n  mintmark incident close 3 'Key revoked and replaced'")]
     Close {
         /// Incident number.
         #[arg(value_name = "NUMBER")]
@@ -93,7 +97,7 @@ Examples:
   mintmark incident export 3 incident-3.tar
   mintmark incident export 3 incident-3.tar --since 2027-01-01
 
-Check it on any machine with `mintmark audit verify FILE --vkey KEY`.")]
+Verify the archive on any machine with `mintmark audit verify FILE --vkey KEY`.")]
     Export(ExportArgs),
 }
 

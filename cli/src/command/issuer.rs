@@ -25,24 +25,25 @@ const SUBJECT: &str = "sub";
 /// Subcommands of `mintmark issuer`.
 #[derive(Debug, Subcommand)]
 pub enum IssuerCommand {
-    /// Trust the tokens of a CI system, Kubernetes cluster or other issuer. Entries under the issuer map its tokens to
-    /// identities.
+    /// Trust the tokens of a CI system, Kubernetes cluster or other issuer.
     #[command(after_help = "\
-An issuer alone grants no identity: create entries for its tokens. `docs/guides/ci-jobs.md` has examples.
+An issuer alone grants no identity: create entries that map its tokens to SPIFFE IDs. `docs/guides/ci-jobs.md` has examples.
 
 Examples:
-  mintmark issuer add github
-  mintmark issuer add github --url https://github.example.org/_services/token
-  mintmark issuer add gitlab --url https://gitlab.example.org
-  mintmark issuer add prod --platform kubernetes --url https://kubernetes.default.svc --keys jwks.json
-  mintmark issuer add circle --platform other --url https://oidc.circleci.com/org/ORG \\
+  mintmark issuer create github
+  mintmark issuer create github --url https://github.example.org/_services/token
+  mintmark issuer create gitlab --url https://gitlab.example.org
+  mintmark issuer create prod --platform kubernetes --url https://kubernetes.default.svc --keys jwks.json
+  mintmark issuer create circle --platform other --url https://oidc.circleci.com/org/ORG \\
       --owner-claim oidc.circleci.com/project-id")]
+    #[command(name = "create", alias = "add")]
     Add(AddArgs),
     /// List issuers.
     #[command(after_help = "Example:\n  mintmark issuer list")]
     List,
-    /// Stop accepting an issuer's tokens. SVIDs already issued for them expire within an hour.
-    #[command(after_help = "Example:\n  mintmark issuer remove github")]
+    /// Delete an issuer and stop accepting its tokens. SVIDs already issued for them expire within an hour.
+    #[command(after_help = "Example:\n  mintmark issuer delete github")]
+    #[command(name = "delete", alias = "remove")]
     Remove {
         /// Issuer name.
         #[arg(value_name = "NAME")]

@@ -33,7 +33,7 @@ Examples:
   TOKEN=$(mintmark jwt fetch --audience billing -o json | jq -r .[0].token)
   curl -H \"authorization: Bearer $TOKEN\" …
   mintmark jwt fetch --audience sts.amazonaws.com --write /run/web/token --watch
-                                                   keep a file current, for SDKs that read one
+                                                   keep a token file up to date for an SDK
   mintmark jwt fetch --audience vault --write /run/web/token --owner web --mode 0640")]
     Fetch {
         /// Audience of the token. Can be repeated.

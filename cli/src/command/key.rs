@@ -19,12 +19,12 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 pub enum KeyCommand {
     /// Create an API key. It is shown only once.
     #[command(after_help = "\
-A key alone has no permissions: give its id a role with a grant for `key:id:ID`. Workloads that an agent serves need no key:
-they show their SVID.
+A new key has no permissions: grant a role to the selector `key:id:ID`. Workloads served by an agent need no key, because
+they authenticate with their SVID.
 
 Examples:
   mintmark key create deployments --ttl 30d --write deploy.key
-  mintmark login --api-key-file deploy.key         on the tool's machine")]
+  mintmark login --api-key-file deploy.key         on the machine that uses the key")]
     Create {
         /// Short description of the key's purpose.
         #[arg(value_name = "LABEL")]
@@ -51,7 +51,8 @@ Examples:
         secret_args: SecretArgs,
     },
     /// Revoke an API key and end all sessions started with it.
-    #[command(after_help = "Example:\n  mintmark key revoke 4f…")]
+    #[command(after_help = "Example:\n  mintmark key delete 4f…")]
+    #[command(name = "delete", alias = "revoke")]
     Revoke {
         /// Key ID, from `mintmark key list`.
         #[arg(value_name = "ID")]
@@ -62,7 +63,7 @@ Examples:
 /// Flags for generating the secret of an API key.
 #[derive(Debug, Args)]
 pub struct SecretArgs {
-    /// How long the key is valid, at most 90 days.
+    /// Key TTL, at most 90d.
     #[arg(long, value_name = "DURATION")]
     ttl: Seconds,
     /// Write the key to this file, readable only by you, instead of printing it.

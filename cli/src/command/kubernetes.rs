@@ -26,11 +26,12 @@ type Client = KubernetesClustersClient<Channel>;
 pub enum KubernetesCommand {
     /// Connect a cluster, and print the commands that install its agents.
     #[command(after_help = "\
-The cluster's admins can obtain every identity that you assign, and no other.
+Admins of the Kubernetes cluster can obtain any identity within --scope, and none outside it.
 
 Examples:
-  mintmark kubernetes connect east
-  mintmark kubernetes connect west --identities /ns/shop --dns-suffix shop.svc.cluster.local")]
+  mintmark kubernetes create east
+  mintmark kubernetes create west --scope /ns/shop --dns-suffix shop.svc.cluster.local")]
+    #[command(name = "create", alias = "connect")]
     Connect(Box<ConnectArgs>),
     /// List connected clusters.
     #[command(after_help = "Example:\n  mintmark kubernetes list")]
@@ -56,28 +57,33 @@ Examples:
 pub struct ConnectArgs {
     /// Name of the cluster in agent IDs and selectors: lowercase letters, digits and hyphens.
     name: String,
-    /// Assign the identities under this path; repeatable. Defaults to /clusters/NAME.
-    #[arg(long, value_name = "PATH", value_delimiter = ',')]
+    /// SPIFFE ID path prefix that the cluster may use. Can be repeated (default: /clusters/NAME).
+    #[arg(
+        long = "scope",
+        alias = "identities",
+        value_name = "PATH",
+        value_delimiter = ','
+    )]
     identities: Vec<Scope>,
-    /// Allow this DNS name and its subdomains in certificates; repeatable.
+    /// Allow this DNS name and its subdomains in certificates. Can be repeated.
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',')]
     dns_suffix: Vec<String>,
-    /// Allow custom resources to manage the federation with this trust domain; repeatable.
+    /// Allow custom resources to manage the federation with this trust domain. Can be repeated.
     #[arg(long, value_name = "TRUST_DOMAIN", value_delimiter = ',')]
     federates_with: Vec<String>,
     /// Namespace of the agents.
     #[arg(long, default_value = "mintmark")]
     namespace: String,
-    /// Sign Pod Certificates under this name, such as example.org/spiffe. Needs Kubernetes 1.37.
+    /// Sign Pod Certificates under this name, such as example.org/spiffe. Requires Kubernetes 1.37.
     #[arg(long, value_name = "NAME")]
     signer_name: Option<String>,
-    /// Handle only custom resources of this class. Defaults to those without a class.
+    /// Handle only custom resources of this class (default: those without a class).
     #[arg(long, value_name = "CLASS")]
     class_name: Option<String>,
-    /// DNS domain of the cluster's services. Defaults to cluster.local.
+    /// DNS domain of the cluster's services (default: cluster.local).
     #[arg(long, value_name = "DOMAIN")]
     cluster_domain: Option<String>,
-    /// Replace the settings of a connected cluster, and delete its entries that they no longer allow.
+    /// Replace the settings of a connected cluster, and delete entries that the new settings do not allow.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -87,7 +93,8 @@ pub struct ConnectArgs {
 /// The addresses in the printed Helm command.
 #[derive(Debug, Args)]
 pub struct ServerAddresses {
-    /// Address at which the agents reach the servers, such as a load balancer; repeatable. Defaults to the advertised ones.
+    /// Address at which the agents reach the servers, such as a load balancer. Can be repeated (default: the advertised
+    /// addresses).
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = Address::parse)]
     server_address: Vec<Address>,
 }

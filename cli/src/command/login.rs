@@ -49,17 +49,17 @@ const OPTIONAL_SCOPES: [&[&str]; 3] = [
 /// Arguments of `mintmark login`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-This opens a browser at the identity provider of the cluster. The identity lasts an hour and is renewed while the provider
-agrees, for twelve hours at most. Commands that go to this context use it.
+The command opens the cluster's identity provider in a browser. Later commands in this context use the resulting SVID. It
+is valid for an hour, and is renewed for up to 12 hours as long as the provider allows.
 
-If the provider insists on a client secret, put it into a file and name that with --client-secret-file.
+If the provider requires a client secret, pass it with --client-secret-file.
 
 If the browser runs on another machine, forward a port: `ssh -L 8400:127.0.0.1:8400 HOST`, then add --callback-port 8400.
 
 Examples:
   mintmark login
   mintmark login --context prod
-  mintmark login --api-key-file deploy.key       for a tool, without a browser")]
+  mintmark login --api-key-file deploy.key       for automation, without a browser")]
 pub struct LoginArgs {
     /// Sign in with the API key in this file, or - for standard input.
     #[arg(long, value_name = "FILE")]

@@ -29,7 +29,7 @@ use self::relying_parties::{OidcTrustParams, RelyingParty};
 pub enum OidcCommand {
     /// Print the commands or configuration that make an external service trust an identity.
     #[command(after_help = "\
-Before, choose an issuer and serve its documents: see docs/guides/tokens.md.
+First configure an issuer URL and serve its discovery documents. See docs/guides/tokens.md.
 
 Examples:
   mintmark oidc setup aws --spiffe-id spiffe://example.org/web
@@ -45,7 +45,7 @@ pub struct SetupArgs {
     #[arg(value_enum)]
     service: RelyingParty,
     /// Identity for the service to trust.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: SpiffeId,
     /// Token audience (default: the service's standard audience).
     #[arg(long)]

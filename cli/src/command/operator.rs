@@ -31,7 +31,7 @@ pub enum OperatorCommand {
     List(ConsistencyArgs),
     /// Suspend an operator. All further calls are denied, and open streams are closed within a second.
     #[command(after_help = "\
-A suspended operator cannot sign in either.
+A suspended operator cannot sign in.
 
 Example:
   mintmark operator suspend 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]

@@ -52,26 +52,29 @@ pub enum PolicyCommand {
     Show,
     /// Test a policy against past admin and operator actions, and list those it would have denied.
     #[command(after_help = "\
-This changes nothing, and the policy need not be in use.
+This is a dry run: the policy is not installed.
 
 Examples:
   mintmark policy try policy.rego
   mintmark policy try policy.rego --since 30d")]
     Try(TryArgs),
-    /// Set the policy, replacing the current one.
+    /// Install a policy, replacing any current one.
     #[command(after_help = "\
-The file is in Rego, with the package `mintmark`. Its rule `deny` refuses actions, and `approvals` has other people approve
-them. It cannot allow anything. Withdrawing access is never refused, nor is anything at a server's admin socket.
+The policy is a Rego module in the package `mintmark`. Its `deny` rule denies actions, and its `approvals` rule requires
+approval for them. A policy cannot grant permissions. It never denies revoking access, or any action over a server's admin
+socket.
 
 Example:
-  mintmark policy set policy.rego")]
+  mintmark policy update policy.rego")]
+    #[command(name = "update", alias = "set")]
     Set {
         /// Policy file, or - for standard input.
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Remove the policy.
-    #[command(after_help = "Example:\n  mintmark policy remove")]
+    /// Delete the policy.
+    #[command(after_help = "Example:\n  mintmark policy delete")]
+    #[command(name = "delete", alias = "remove")]
     Remove,
     /// Evaluate policy queries from standard input. Used internally by servers.
     #[command(hide = true)]

@@ -56,9 +56,9 @@ pub enum RequestCommand {
     Show(RequestArg),
     /// Approve another operator's request. The action runs once it has all required approvals.
     #[command(after_help = "\
-You need the role admin or security, and must have had it before the request was made. If you signed in more than ten
-minutes ago, a browser opens first. If the cluster demands authenticators, the browser opens the page where you approve with
-yours. To confirm an emergency, approve it in the same way.
+You must have held the admin or security role since before the request was made. If you signed in more than ten minutes
+ago, a browser opens so that you can sign in again. If the cluster requires authenticators, the browser opens the approval
+page. Use the same command to confirm an emergency action.
 
 Examples:
   mintmark request approve 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d
@@ -70,8 +70,8 @@ Examples:
     /// Request a temporary role, for at most a day, and wait for an admin to approve it.
     #[command(after_help = "\
 Examples:
-  mintmark request elevate --role security --until 8h --reason OPS-512
-  mintmark request elevate --role tenant --scope /acme --until 1h")]
+  mintmark request elevate --role security --expires-at 8h --reason OPS-512
+  mintmark request elevate --role tenant --scope /acme --expires-at 1h")]
     Elevate(ElevateArgs),
     /// Export a request with its approvals and audit log inclusion proofs, for independent verification.
     #[command(after_help = "\
@@ -113,10 +113,15 @@ pub struct ElevateArgs {
     #[arg(long, value_name = "ROLE")]
     role: OperatorRole,
     /// Scope of a tenant or developer role, as a SPIFFE ID path prefix.
-    #[arg(long, value_name = "SCOPE", default_value = "/")]
+    #[arg(long, value_name = "PATH", default_value = "/")]
     scope: Scope,
     /// When the role expires, at most a day from now.
-    #[arg(long, value_name = "END", default_value = "8h")]
+    #[arg(
+        long = "expires-at",
+        alias = "until",
+        value_name = "TIME",
+        default_value = "8h"
+    )]
     until: EndTime,
 }
 

@@ -42,10 +42,11 @@ Anything else, such as an SSH key or binary data, is stored unchanged.
 No workload can read it until you allow an entry.
 
 Examples:
-  mintmark secret put db-password < password.txt
-  head -c 32 /dev/urandom | mintmark secret put session-key --raw
-  mintmark secret put stripe-key --file key.txt --scope /acme --owner 'team payments' --rotate-every 90d
+  mintmark secret create db-password < password.txt
+  head -c 32 /dev/urandom | mintmark secret create session-key --raw
+  mintmark secret create stripe-key --file key.txt --scope /acme --owner 'team payments' --rotate-every 90d
   mintmark secret allow db-password spiffe://example.org/web")]
+    #[command(name = "create", alias = "put")]
     Put {
         /// Secret name.
         name: SecretName,
@@ -60,11 +61,12 @@ Examples:
     },
     /// Show the metadata or the value of a secret.
     #[command(after_help = "\
-A value is shown only at the admin socket of a server, and the audit log records who read it.
+The value can be read only over a server's admin socket, and the audit log records who read it.
 
 Examples:
-  mintmark secret get db-password
-  mintmark secret get db-password --value")]
+  mintmark secret show db-password
+  mintmark secret show db-password --value")]
+    #[command(name = "show", alias = "get")]
     Get {
         /// Secret name.
         name: SecretName,
@@ -92,7 +94,8 @@ Examples:
 To change the value, use `mintmark secret rotate NAME`.
 
 Example:
-  mintmark secret set db-password --owner 'team payments' --rotate-every 90d")]
+  mintmark secret update db-password --owner 'team payments' --rotate-every 90d")]
+    #[command(name = "update", alias = "set")]
     Set {
         /// Secret name.
         name: SecretName,
@@ -112,8 +115,9 @@ Example:
     Allow(SecretEntryArgs),
     /// Revoke an entry's access to a secret.
     #[command(
-        after_help = "Example:\n  mintmark secret withdraw db-password spiffe://example.org/web"
+        after_help = "Example:\n  mintmark secret disallow db-password spiffe://example.org/web"
     )]
+    #[command(name = "disallow", alias = "withdraw")]
     Withdraw(SecretEntryArgs),
 }
 

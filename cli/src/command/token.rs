@@ -24,48 +24,50 @@ use mintmark_proto::spire::types::JoinToken;
 use serde::Serialize;
 use tonic::transport::Channel;
 
-/// Commands about tokens.
+/// Subcommands of `mintmark token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create a join token for one agent, and print the command that sets it up.
     #[command(after_help = "\
 Examples:
-  mintmark token generate --spiffe-id spiffe://example.org/node/a
-  mintmark token generate --ttl 5m --write /etc/mintmark/agent.token
-  TOKEN=$(mintmark token generate -o json | jq -r .token)")]
+  mintmark token create --spiffe-id spiffe://example.org/node/a
+  mintmark token create --ttl 5m --write /etc/mintmark/agent.token
+  TOKEN=$(mintmark token create -o json | jq -r .token)")]
+    #[command(name = "create", alias = "generate")]
     Generate {
         /// Node alias: a fixed ID for the node, which entries can name as their parent.
         #[arg(long)]
         spiffe_id: Option<String>,
-        /// How long the token can be used.
+        /// Token TTL.
         #[arg(long, default_value = "10m", value_name = "DURATION")]
         ttl: Seconds,
         /// Write the token to this file, readable only by you, instead of printing it.
         #[arg(long, value_name = "FILE")]
         write: Option<PathBuf>,
     },
-    /// Create a join token for one more server, and print the command that sets it up.
+    /// Create a join token for an additional server, and print the command that sets it up.
     #[command(
         after_help = "Examples:\n  mintmark token server --ttl 10m\n  mintmark token server --non-voter"
     )]
     Server {
-        /// How long the token can be used.
+        /// Token TTL.
         #[arg(long, default_value = "10m", value_name = "DURATION")]
         ttl: Seconds,
         /// Admit a server that serves agents and signs, but never votes, so that the quorum stays the same.
         #[arg(long)]
         non_voter: bool,
     },
-    /// List the join tokens of agents and servers that have not expired. The tokens themselves are never shown.
+    /// List unexpired join tokens of agents and servers. Their secret values are never shown.
     #[command(after_help = "Examples:\n  mintmark token list\n  mintmark token list -o json")]
     List,
-    /// Revoke join tokens that have not been used yet.
+    /// Revoke unused join tokens.
     #[command(
-        visible_alias = "delete",
+        name = "delete",
+        alias = "revoke",
         after_help = "\
 Examples:
-  mintmark token revoke 5f0c41d2
-  mintmark token revoke 5f0c41d2 9be07a13"
+  mintmark token delete 5f0c41d2
+  mintmark token delete 5f0c41d2 9be07a13"
     )]
     Revoke {
         /// ID from `mintmark token list`, its last digits, or the token itself.

@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 pub enum TpmCommand {
     /// Print the hash of this machine's TPM endorsement key.
     #[command(after_help = "\
-This needs no cluster, and changes nothing in the TPM.
+This works without a cluster and does not modify the TPM.
 
 Examples:
   mintmark tpm ek
@@ -36,8 +36,8 @@ Examples:
     Ek(crate::without_daemons::DaemonCommand),
     /// Enrol TPMs, so that their machines can join without a token.
     #[command(after_help = "\
-The servers need the section `[attestation.tpm]`. A file has one machine per line: its hash, optionally followed by a
-name. Either all of its machines are enrolled or none, with a single approval.
+The servers' configuration must contain `[attestation.tpm]`. A file lists one machine per line: its hash, optionally
+followed by a name. The whole file is enrolled atomically, with a single approval.
 
 Examples:
   mintmark tpm create HASH --name db-1

@@ -14,15 +14,15 @@ use mintmark_witness::Witness;
 pub enum WitnessCommand {
     /// Run a witness in the foreground.
     #[command(after_help = "\
-The witness keeps in its folder a key of its own, made at the first start, and the last checkpoint of each log. Never
-restore an older copy of that folder: the witness would forget what it has confirmed. If the folder is lost, start with an
-empty one. The witness then has a new key, which the operators of the logs need.
+The directory stores the witness's key, generated on first start, and the latest checkpoint of each log. Never restore an
+older copy of it, because the witness would forget checkpoints that it has cosigned. If the directory is lost, start with
+an empty one, and send the new key to the operators of the logs.
 
-It speaks HTTP and needs no certificate, because requests and answers are signed. For HTTPS, put a proxy in front of it.
+The witness serves plain HTTP, because requests and responses are signed. For HTTPS, run it behind a reverse proxy.
 
 Example:
   mintmark witness run --listen 0.0.0.0:7380 --dir /var/lib/mintmark-witness \\
-      --log 'example.org/audit/1-9d58+…' --url http://witness.partner.example:7380")]
+      --vkey 'example.org/audit/1-9d58+…' --url http://witness.partner.example:7380")]
     Run(RunArgs),
 }
 
@@ -36,7 +36,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Public key of a log to witness, obtained from its operator. Can be repeated.
-    #[arg(long = "log", value_name = "VKEY", required = true)]
+    #[arg(long = "vkey", alias = "log", value_name = "KEY", required = true)]
     logs: Vec<String>,
     /// Witness name, set on first start, such as partner.example/witness (default: the host name).
     #[arg(long, value_name = "NAME")]

@@ -23,7 +23,7 @@ Examples:
   mintmark x509 fetch --write /run/web/tls        svid.0.pem, svid.0.key, bundle.0.pem
   mintmark x509 fetch --watch --write /run/web/tls
 
-To keep the certificate of a server such as nginx current, use `mintmark export --dir DIR`.")]
+To keep the certificate of a service such as nginx up to date, use `mintmark export --dir DIR`.")]
     Fetch(fetch::FetchArgs),
     /// Mint an X.509-SVID for any identity in the trust domain. The caller is recorded in the audit log.
     #[command(after_help = "\

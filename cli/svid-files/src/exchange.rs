@@ -43,10 +43,10 @@ const RETRY_DELAYS: [Duration; 3] = [
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The token is taken from --token-file, from the variable MINTMARK_ID_TOKEN (GitLab), from GitHub Actions (the job needs
+The token is taken from --token-file, from MINTMARK_ID_TOKEN (GitLab), from GitHub Actions (the job needs
 `permissions: id-token: write`), or from /var/run/secrets/mintmark/token (Kubernetes). No secret is needed: the pin is public.
 
-The command finds in its environment
+The command receives these environment variables:
   MINTMARK_SVID_DIR     a directory with svid.pem, svid.key and bundle.pem
   MINTMARK_SPIFFE_ID    the identity
   MINTMARK_TOKEN_FILE   a JWT-SVID for the first --audience
@@ -56,7 +56,7 @@ Signals are forwarded, and the exit code is the command's: 127 if it is not foun
 Examples:
   mintmark exchange --server ca1.example.org --trust-domain example.org --pin PIN --spiffe-id spiffe://example.org/ci -- ./deploy.sh
   mintmark exchange --spiffe-id spiffe://example.org/ci --audience sts.amazonaws.com -- sh -c 'AWS_WEB_IDENTITY_TOKEN_FILE=$MINTMARK_TOKEN_FILE aws s3 ls'
-  mintmark exchange --spiffe-id spiffe://example.org/ci --write tls    for later steps of a job; delete the folder afterwards")]
+  mintmark exchange --spiffe-id spiffe://example.org/ci --write tls    for later steps of a job; delete the directory afterwards")]
 pub struct ExchangeArgs {
     /// Read the token from a file, or - for standard input.
     #[arg(long, value_name = "FILE")]
@@ -66,7 +66,7 @@ pub struct ExchangeArgs {
     #[arg(long, value_name = "AUDIENCE")]
     token_audience: Option<String>,
     /// Identity to request, if the token matches several.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: Option<SpiffeId>,
     /// Also fetch a JWT-SVID for this audience. Can be repeated.
     #[arg(long)]
@@ -80,7 +80,7 @@ pub struct ExchangeArgs {
     )]
     trust_domain: Option<TrustDomain>,
     /// Hash of the trust domain key, from `mintmark context invite`.
-    #[arg(long, value_name = "HEX", value_parser = parse_pin, requires = "trust_domain", env = "MINTMARK_PIN")]
+    #[arg(long, value_name = "PIN", value_parser = parse_pin, requires = "trust_domain", env = "MINTMARK_PIN")]
     pin: Option<TrustDomainKeyPin>,
     /// Write the files to this directory and keep them after exit.
     #[arg(long, value_name = "DIR", required_unless_present = "command")]

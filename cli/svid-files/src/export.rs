@@ -40,13 +40,13 @@ Examples:
   mintmark export --dir /etc/haproxy/tls --combined --owner haproxy --reload haproxy
   mintmark export --dir /etc/mintmark/tls/postgresql --owner postgres --reload postgresql
   mintmark export --dir ./tls --once               write the files and exit, for jobs
-  mintmark export --config exports.toml            many programs
+  mintmark export --config exports.toml            export for several services
 
-It runs until it is stopped, and writes svid.key, svid.pem and bundle.pem. They change together, and
-the program is notified afterwards. The agent attests this command's own process, so the entry's
-selectors have to match it.
+The command writes svid.key, svid.pem and bundle.pem, and runs until it is stopped. On renewal, it replaces
+the files together and then notifies the service. The agent attests this command's own process, so the
+entry's selectors must match it.
 
-A configuration file has a table for each program. Its keys are the names of the flags, with _ for -:
+A configuration file has one table per service. Its keys are the flag names, with underscores instead of hyphens:
   [[export]]
   dir = \"/etc/nginx/tls\"
   spiffe_id = \"spiffe://example.org/web\"
@@ -73,7 +73,7 @@ pub struct SvidFileExportSpec {
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
     /// Identity to export (default: the first one returned by the agent).
-    #[arg(long, value_name = "ID", conflicts_with = "hint")]
+    #[arg(long, value_name = "SPIFFE_ID", conflicts_with = "hint")]
     spiffe_id: Option<String>,
     /// Select the identity by hint.
     #[arg(long)]
@@ -94,7 +94,7 @@ pub struct SvidFileExportSpec {
     #[arg(long)]
     mode: Option<String>,
     /// Shell command to run after the files are updated. $MINTMARK_EXPORT_DIR is set to their directory.
-    #[arg(long, value_name = "CMD", group = "tell")]
+    #[arg(long, value_name = "COMMAND", group = "tell")]
     on_renew: Option<String>,
     /// Systemd unit to reload after the files are updated.
     #[arg(long, value_name = "UNIT", group = "tell")]

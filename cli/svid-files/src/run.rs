@@ -38,7 +38,7 @@ Examples:
   mintmark run --secret-file PASSWORD_FILE=db-password -- ./web
   mintmark run --secret PGUSER=bao:database/creds/app#username \\
       --secret PGPASSWORD=bao:database/creds/app#password -- ./app
-                                                   credentials that end with the command")]
+                                                   credentials that are revoked when the command exits")]
 pub struct RunArgs {
     /// Pass a secret to the command in an environment variable. Can be repeated.
     #[arg(long = "secret", value_name = "VARIABLE=SECRET")]

@@ -24,13 +24,14 @@ pub struct BackupFileArgs {
     /// Backup file, written by `mintmark backup create` or by a server.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// File containing the private key that decrypts the backup.
-    #[arg(long, value_name = "FILE")]
+    /// File containing the private key that decrypts the backup (an age identity).
+    // The field name shadows the global flag --identity, which frees that spelling for the alias.
+    #[arg(long = "key-file", alias = "identity", value_name = "FILE")]
     identity: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseFileArgs,
     /// Require the backup to be sealed by the trust domain key with this hash, as shown by `mintmark cluster status`.
-    #[arg(long, value_name = "HEX", value_parser = parse_pin)]
+    #[arg(long, value_name = "PIN", value_parser = parse_pin)]
     pin: Option<TrustDomainKeyPin>,
 }
 

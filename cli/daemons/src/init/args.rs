@@ -10,9 +10,9 @@ use crate::service::SetupArgs;
 /// Set up a server on this machine, to create a new cluster or join an existing one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-In a terminal, the command asks for what is missing. It writes the configuration, starts the server (with systemd where
-that runs), and prints the lines that add further servers and agents. Running it again changes nothing, and prints new
-lines for those that are missing.
+The command writes the configuration, starts the server (under systemd if available), and prints join commands for more
+servers and agents. In a terminal, it prompts for missing values. Running it again leaves the server unchanged, and prints
+new join commands for the servers and agents that have not joined.
 
 Examples:
   mintmark init
@@ -45,7 +45,7 @@ pub struct InitArgs {
     #[arg(long, requires = "join")]
     pub(super) pin: Option<String>,
     /// Planned number of servers. A join command is printed for each missing server.
-    #[arg(long, default_value_t = 3, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(super) servers: u8,
     /// Name of a node to print an agent join command for. Can be repeated.
     #[arg(long = "agent", value_name = "NAME", default_value = "agent-1")]

@@ -25,7 +25,7 @@ pub struct DetectArgs {
     #[arg(long, value_name = "TIME", default_value = "24h")]
     since: DateOrAge,
     /// Scan a JSON Lines copy of the log instead of querying a server. Use - for standard input.
-    #[arg(long, value_name = "FILE", conflicts_with = "since")]
+    #[arg(short, long, value_name = "FILE", conflicts_with = "since")]
     file: Option<PathBuf>,
     /// Custom rules: a directory extends the built-in rules, and a file replaces them.
     #[arg(long, value_name = "FILE|DIR")]

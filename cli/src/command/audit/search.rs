@@ -18,7 +18,7 @@ use super::leaf;
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// Filter by SPIFFE ID, matching its SVIDs, its entries and its actions.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: Option<String>,
     /// Filter by certificate serial number, in hexadecimal.
     #[arg(long, value_name = "SERIAL", value_parser = Serial::parse)]
@@ -27,7 +27,7 @@ pub struct ListArgs {
     #[arg(long, value_name = "ID")]
     agent: Option<String>,
     /// Filter by registration entry, matching changes to it and SVIDs issued for it.
-    #[arg(long, value_name = "ENTRY_ID")]
+    #[arg(long = "entry-id", alias = "entry", value_name = "ENTRY_ID")]
     entry: Option<String>,
     /// Filter by actor: a SPIFFE ID, local for the server's admin socket, or server/NUMBER.
     #[arg(long, value_name = "ACTOR")]

@@ -20,16 +20,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Arguments of `mintmark cluster migrate-kek`.
 #[derive(Debug, Args)]
 pub struct MigrateKekArgs {
-    /// What protects the key-encryption key afterwards.
+    /// Where to move the key-encryption key.
     #[arg(long, value_enum)]
     to: Target,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Target {
-    /// Every table under `kek.services`, with one copy each.
+    /// All key services in `kek.services`. Each wraps its own copy.
     KeyServices,
-    /// The key file, credential or passphrase that `kek` names.
+    /// The key file, credential or passphrase configured in `kek`.
     Local,
 }
 

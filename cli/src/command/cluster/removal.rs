@@ -18,13 +18,14 @@ use crate::command::federation::partners::{AuthorityChange, announce_to_operator
 /// Arguments of `mintmark cluster remove`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
-    /// Node id of the server, from `mintmark cluster status`.
+    /// Node ID of the server, from `mintmark cluster status`.
     #[arg(value_name = "NODE_ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
-    /// Treat the server's keys as compromised, and rotate the trust-domain key too.
+    /// Treat the server's keys as compromised, and also rotate the trust domain key.
     #[arg(long)]
     compromised: bool,
-    /// Remove it although too few other servers are reachable. It stops issuing now, and leaves when they return.
+    /// Remove the server even if too few others are reachable. It stops issuing immediately, and leaves the cluster
+    /// when they return.
     #[arg(long)]
     force: bool,
 }

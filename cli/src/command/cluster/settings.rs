@@ -21,36 +21,44 @@ use tonic::transport::Channel;
 /// Flags for the settings to change.
 #[derive(Debug, Args)]
 pub struct SettingsArgs {
-    /// Lifetime of authorities. An SVID may live for at most a sixth of it.
-    #[arg(long, value_name = "DURATION")]
+    /// CA TTL. Must be at least six times the SVID TTL.
+    #[arg(long = "ca-ttl", alias = "ttl-ca", value_name = "DURATION")]
     ttl_ca: Option<Seconds>,
-    /// Lifetime of X.509-SVIDs.
-    #[arg(long, value_name = "DURATION")]
+    /// Default X.509-SVID TTL.
+    #[arg(
+        long = "x509-svid-ttl",
+        alias = "ttl-x509-svid",
+        value_name = "DURATION"
+    )]
     ttl_x509_svid: Option<Seconds>,
-    /// Lifetime of JWT-SVIDs.
-    #[arg(long, value_name = "DURATION")]
+    /// Default JWT-SVID TTL.
+    #[arg(long = "jwt-svid-ttl", alias = "ttl-jwt-svid", value_name = "DURATION")]
     ttl_jwt_svid: Option<Seconds>,
-    /// Lifetime of the agents' own SVIDs.
-    #[arg(long, value_name = "DURATION")]
+    /// TTL of the agents' own SVIDs.
+    #[arg(
+        long = "agent-svid-ttl",
+        alias = "ttl-agent-svid",
+        value_name = "DURATION"
+    )]
     ttl_agent_svid: Option<Seconds>,
-    /// Post-quantum signatures.
+    /// Post-quantum signature mode.
     #[arg(long, value_enum)]
     pq: Option<PostQuantumMode>,
-    /// Issuer (`iss`) that JWT-SVIDs name; an empty string for none.
+    /// Issuer (`iss` claim) of JWT-SVIDs. An empty string omits the claim.
     #[arg(long, value_name = "ISSUER")]
     jwt_issuer: Option<String>,
-    /// Keys that sign JWT-SVIDs: for services outside, es256 or rs256 (Azure and Auth0 take only the latter). They last for
-    /// months, and the next one is published for a day before it signs. An empty string for short-lived keys.
+    /// Sign JWT-SVIDs with long-lived keys of this algorithm, for external services. Azure and Auth0 require rs256. Each
+    /// key is published a day before it is used. An empty string selects short-lived keys.
     #[arg(long, value_name = "es256|rs256")]
     jwt_key: Option<JwtKeyArg>,
-    /// Lifetime of these keys, 7d to 366d (default: 90d).
-    #[arg(long, value_name = "DURATION")]
+    /// TTL of long-lived JWT keys, from 7d to 366d (default: 90d).
+    #[arg(long = "jwt-key-ttl", alias = "jwt-key-life", value_name = "DURATION")]
     jwt_key_life: Option<Seconds>,
-    /// Whether new authorities are marked `DEV, not for production`.
+    /// Mark new authorities as `DEV, not for production`.
     #[arg(long, value_name = "true|false")]
     development: Option<bool>,
-    /// Retention of issuance events in the audit log: a duration such as 400d, or forever. The hashes that prove the log
-    /// stay.
+    /// Retention of issuance events in the audit log: a duration such as 400d, or forever. Their hashes are
+    /// kept, so the log remains verifiable.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_issuances: Option<RetentionArg>,
     /// Retention of denial events.
@@ -100,21 +108,21 @@ impl std::str::FromStr for RetentionArg {
 
 /// Flags for the identity provider.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Signing in")]
+#[command(next_help_heading = "Sign-in")]
 struct ProviderArgs {
-    /// Identity provider (OpenID Connect) at which operators sign in; an empty string for none.
+    /// Issuer URL of the OpenID Connect provider for operator sign-in. An empty string removes the provider.
     #[arg(long, value_name = "URL")]
     oidc_issuer: Option<String>,
-    /// Client ID of Mintmark at that provider.
+    /// OAuth client ID registered with the provider.
     #[arg(long, value_name = "ID")]
     oidc_client_id: Option<String>,
-    /// Claim that lists a person's groups (default: groups).
+    /// Claim that lists a user's groups (default: groups).
     #[arg(long, value_name = "CLAIM")]
     oidc_groups_claim: Option<String>,
-    /// Values of its claim `acr` that mean a second factor was used, separated by commas.
+    /// Comma-separated `acr` claim values that indicate multi-factor authentication.
     #[arg(long, value_name = "VALUES", value_delimiter = ',')]
     oidc_second_factor_acr: Option<Vec<String>>,
-    /// The same for `amr`.
+    /// Comma-separated `amr` claim values that indicate multi-factor authentication.
     #[arg(long, value_name = "VALUES", value_delimiter = ',')]
     oidc_second_factor_amr: Option<Vec<String>>,
 }

@@ -21,16 +21,16 @@ use tonic::transport::Channel;
 /// Flags for the settings to change.
 #[derive(Debug, Args)]
 pub struct WitnessesArgs {
-    /// File that names the witnesses and how many of them are needed (C2SP tlog-policy), with a URL for each.
+    /// C2SP tlog-policy file that lists the witnesses, their URLs and the required quorum.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
     /// Action to take when the witness quorum is missing for too long (default with --policy: observe).
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// How long a quorum may be missing: 10m unless you change it.
-    #[arg(long, value_name = "DURATION")]
+    /// How long the witness quorum may be missing before --mode takes effect (initially 10m).
+    #[arg(long = "timeout", alias = "limit", value_name = "DURATION")]
     limit: Option<Seconds>,
-    /// Mode strict: how much longer SVIDs are still renewed. 24h unless you change it.
+    /// In strict mode, how long SVIDs are still renewed after the timeout (initially 24h).
     #[arg(long, value_name = "DURATION")]
     grace: Option<Seconds>,
 }
@@ -40,9 +40,9 @@ pub struct WitnessesArgs {
 enum Mode {
     /// Do not request cosignatures.
     Off,
-    /// Report it with an alert, in the log and in `mintmark doctor`.
+    /// Raise an alert, and report the problem in the log and in `mintmark doctor`.
     Observe,
-    /// Report it, and refuse new identities.
+    /// Report the problem, and stop issuing new identities.
     Strict,
 }
 

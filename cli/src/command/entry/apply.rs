@@ -51,7 +51,7 @@ pub struct EntryFilesArgs {
     #[arg(long)]
     prune: bool,
     /// Limit --prune to entries whose SPIFFE ID is in this scope, such as /acme.
-    #[arg(long, value_name = "SCOPE", requires = "prune")]
+    #[arg(long, value_name = "PATH", requires = "prune")]
     prune_scope: Option<Scope>,
 }
 
@@ -62,7 +62,7 @@ pub struct ApplyArgs {
     entry_files_args: EntryFilesArgs,
     /// Maximum number of entries that --prune may delete (default: 10 or a quarter of the eligible entries, whichever
     /// is greater).
-    #[arg(long, value_name = "NUMBER", requires = "prune")]
+    #[arg(long, value_name = "COUNT", requires = "prune")]
     prune_max: Option<usize>,
     /// Show the changes, warnings and errors of a real run without changing anything.
     #[arg(long)]

@@ -45,14 +45,14 @@ pub enum EndpointProfileArg {
 pub struct AcceptArgs {
     /// Trust domain to federate with.
     pub trust_domain: TrustDomain,
-    /// File with the output of its `mintmark federation invite`, or - for standard input.
+    /// File with the output of the partner's `mintmark federation invite`, or - for standard input.
     #[arg(
         long,
         value_name = "FILE",
         conflicts_with_all = ["url", "profile", "endpoint_id", "authorities", "bundle"]
     )]
     invitation: Option<PathBuf>,
-    /// URL of its bundle endpoint.
+    /// URL of the partner's bundle endpoint.
     #[arg(long, value_name = "URL", requires = "profile")]
     url: Option<EndpointUrl>,
     /// Authentication profile of the bundle endpoint.

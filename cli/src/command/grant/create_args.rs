@@ -35,14 +35,19 @@ pub struct CreateArgs {
     #[arg(long, value_name = "PATH", conflicts_with = "file")]
     scope: Option<Scope>,
     /// When the grant expires, as a duration such as 8h or 90d, or a date.
-    #[arg(long, value_name = "END", conflicts_with = "file")]
+    #[arg(
+        long = "expires-at",
+        alias = "until",
+        value_name = "TIME",
+        conflicts_with = "file"
+    )]
     until: Option<EndTime>,
     /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
-    #[arg(long, value_name = "END", conflicts_with = "file")]
+    #[arg(long, value_name = "TIME", conflicts_with = "file")]
     review_by: Option<EndTime>,
-    /// Justification, such as a ticket number. Stored unencrypted, so do not include personal names.
-    #[arg(long, value_name = "TEXT", default_value = "", conflicts_with = "file")]
-    basis: String,
+    /// Justification to store in the grant (default: --reason).
+    #[arg(long, hide = true, value_name = "TEXT", conflicts_with = "file")]
+    basis: Option<String>,
     /// Read grants from a TOML file, or - for standard input.
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -72,13 +77,14 @@ impl CreateArgs {
     pub fn into_grants(self, context: &Context) -> Result<Vec<Grant>, Failure> {
         let (now, entropy) = (context.now(), &*context.host.entropy);
         let Some(path) = &self.file else {
+            let reason = context.args.approval.reason.clone();
             let written = GrantFileEntry {
                 who: self.who,
                 role: self.role.map(|role| role.to_string()).unwrap_or_default(),
                 scope: self.scope,
                 until: self.until,
                 review_by: self.review_by,
-                basis: self.basis,
+                basis: self.basis.or(reason).unwrap_or_default(),
             };
             let grant = written.grant(now, entropy);
             return grant.map(|grant| vec![grant]).map_err(|e| malformed(&e));

@@ -22,7 +22,7 @@ const INPUT_BYTES_MAX: usize = 2 * (SECRET_VALUE_MAX + 3);
 #[derive(Debug, Args)]
 pub struct SecretValueArgs {
     /// Read the value from a file, or - for standard input.
-    #[arg(long, default_value = "-", value_name = "FILE")]
+    #[arg(short, long, default_value = "-", value_name = "FILE")]
     file: PathBuf,
     /// Store the input byte for byte, even if it is a single line with a line break.
     #[arg(long)]

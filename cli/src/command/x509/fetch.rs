@@ -46,13 +46,13 @@ pub struct FetchArgs {
     #[arg(long)]
     watch: bool,
     /// Fetch only this identity. Its files are not numbered: svid.pem, svid.key and bundle.pem.
-    #[arg(long, value_name = "ID", conflicts_with = "hint")]
+    #[arg(long, value_name = "SPIFFE_ID", conflicts_with = "hint")]
     spiffe_id: Option<SpiffeId>,
     /// Fetch only the identity with this hint. Its files are not numbered.
     #[arg(long)]
     hint: Option<String>,
     /// Shell command to run after the files are updated. $MINTMARK_EXPORT_DIR is set to their directory.
-    #[arg(long, value_name = "CMD", requires_all = ["write", "watch"])]
+    #[arg(long, value_name = "COMMAND", requires_all = ["write", "watch"])]
     on_renew: Option<String>,
 }
 

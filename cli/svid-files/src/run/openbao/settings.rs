@@ -17,38 +17,30 @@ use crate::run::secret_binding::Product;
 #[command(next_help_heading = "Vault or OpenBao")]
 pub struct OpenBaoArgs {
     /// Server URL (default: $VAULT_ADDR or $BAO_ADDR).
-    #[arg(
-        long = "vault-address",
-        visible_alias = "bao-address",
-        value_name = "URL"
-    )]
+    #[arg(long = "vault-address", alias = "bao-address", value_name = "URL")]
     address: Option<WebAddress>,
     /// PEM file of CA certificates for verifying the server (default: $VAULT_CACERT or $BAO_CACERT, or else the system
     /// trust store).
-    #[arg(long = "vault-ca", visible_alias = "bao-ca", value_name = "FILE")]
+    #[arg(long = "vault-ca", alias = "bao-ca", value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Namespace of the login and the secrets, or / for the root (default: $VAULT_NAMESPACE or $BAO_NAMESPACE).
-    #[arg(
-        long = "vault-namespace",
-        visible_alias = "bao-namespace",
-        value_name = "PATH"
-    )]
+    #[arg(long = "vault-namespace", alias = "bao-namespace", value_name = "PATH")]
     namespace: Option<String>,
     /// Mount path of the auth method that trusts this cluster, as configured by `mintmark oidc setup`.
     #[arg(
         long = "vault-mount",
-        visible_alias = "bao-mount",
+        alias = "bao-mount",
         value_name = "PATH",
         default_value = "spiffe"
     )]
     pub(super) mount: String,
     /// Role to log in with (default: derived from the SPIFFE ID path, such as shop-web for /shop/web).
-    #[arg(long = "vault-role", visible_alias = "bao-role", value_name = "NAME")]
+    #[arg(long = "vault-role", alias = "bao-role", value_name = "NAME")]
     pub(super) role: Option<String>,
     /// Audience required by the role (default: vault for vault: references, openbao for bao: references).
     #[arg(
         long = "vault-audience",
-        visible_alias = "bao-audience",
+        alias = "bao-audience",
         value_name = "AUDIENCE"
     )]
     audience: Option<String>,
