@@ -253,14 +253,14 @@ impl RunningServer {
         // Streams would outlive any grace period. Their agents fail over.
         self.serving.cancellation_token().cancel();
         if !self.drain.wait_until_finished().await {
-            tracing::warn!("some requests were cut off");
+            tracing::warn!("some requests were interrupted");
         }
         let left = self.serving.shutdown(TASKS_GRACE).await;
         self.consensus.shutdown().await;
         self.peers.detach_consensus();
         let also = self.tasks.shutdown(TASKS_GRACE).await;
         if !left.is_empty() || !also.is_empty() {
-            tracing::warn!(?left, ?also, "tasks had to be aborted");
+            tracing::warn!(?left, ?also, "aborted tasks that did not stop in time");
         }
     }
 }
@@ -291,7 +291,7 @@ pub async fn run(
         error = server.wait_for_failure() => Err(error),
     };
     if let Err(error) = &ended {
-        tracing::error!(error = %describe_with_causes(error), "the server cannot go on");
+        tracing::error!(error = %describe_with_causes(error), "fatal error; the server is stopping");
     }
     let has_left = match (&pod, &ended) {
         (Some(pod), Ok(())) => pod.leave_if_surplus(&server.consensus).await,

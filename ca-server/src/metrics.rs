@@ -278,13 +278,13 @@ impl Metrics {
 
     fn register_compliance(&self) {
         self.registry.register(|registry| {
-            let help = "Until when somebody has to be told of an open incident, Unix seconds";
+            let help = "Notification deadline of an incident, Unix seconds";
             let name = "incident_deadline_timestamp_seconds";
             registry.register(name, help, self.incident_deadlines.clone());
-            let help = "When the next grant lapses unless somebody confirms it, Unix seconds; 0: none does";
+            let help = "When the next unconfirmed grant expires, Unix seconds; 0: none";
             let name = "grant_review_due_timestamp_seconds";
             registry.register(name, help, self.grant_review_due.clone());
-            let help = "When the next secret should get another value, Unix seconds; 0: none has a period";
+            let help = "When the next secret is due for rotation, Unix seconds; 0: none has a rotation period";
             let name = "secret_rotation_due_timestamp_seconds";
             registry.register(name, help, self.secret_rotation_due.clone());
             self.detection.register(registry);
@@ -296,15 +296,16 @@ impl Metrics {
             let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
             registry.register("build", "The running version", build);
             self.svids.register(registry);
-            let help = "Old: use mintmark_svids_issued_total and mintmark_svids_refused_total";
+            let help =
+                "Deprecated: use mintmark_svids_issued_total and mintmark_svids_refused_total";
             registry.register("signing_requests", help, self.signing_requests.clone());
-            let help = "Old: use mintmark_svids_issued_total";
+            let help = "Deprecated: use mintmark_svids_issued_total";
             registry.register("issued_svids", help, self.issued_svids.clone());
-            let help = "Requests that policy refused";
+            let help = "Requests that were denied";
             registry.register("rejected_requests", help, self.rejected_requests.clone());
             let help = "Requests that were rate-limited or shed, by the setting of the limit";
             registry.register("limit_hits", help, self.limit_hits.clone());
-            let help = "Attestations and resumes";
+            let help = "Agent attestations and resumptions";
             registry.register("agent_attestations", help, self.agent_attestations.clone());
             registry.register("entries", "Registration entries", self.entries.clone());
             registry.register(
@@ -312,17 +313,17 @@ impl Metrics {
                 "Attested agents that are not banned",
                 self.attested_agents.clone(),
             );
-            let help = "Attested agents that keep a stream to a server while they run";
+            let help = "Attested agents that are expected to keep a stream open to a server";
             registry.register("streaming_agents", help, self.streaming_agents.clone());
             let help = "Push streams open on this server";
             registry.register("agent_push_streams", help, self.push_streams.clone());
             self.fanout.register(registry);
-            let help = "End of each authority in the bundle, Unix seconds";
+            let help = "Expiry of each authority in the bundle, Unix seconds";
             registry.register("ca_expiry_timestamp_seconds", help, self.ca_expiry.clone());
-            let help = "When each authority that signs is replaced at the latest, Unix seconds";
+            let help = "Rotation deadline of each active authority, Unix seconds";
             let name = "ca_rotation_due_timestamp_seconds";
             registry.register(name, help, self.ca_rotation_due.clone());
-            let help = "End of this server's own SVID, Unix seconds";
+            let help = "Expiry of this server's own SVID, Unix seconds";
             registry.register(
                 "svid_expiry_timestamp_seconds",
                 help,
@@ -330,12 +331,12 @@ impl Metrics {
             );
             let help = "Sequence number of the trust bundle";
             registry.register("bundle_sequence", help, self.bundle_sequence.clone());
-            let help = "Bundles of other trust domains that workloads can get";
+            let help = "Federated bundles that are available to workloads";
             registry.register("federated_bundles", help, self.federated_bundles.clone());
-            let help = "Trust domains whose bundle could not be fetched the last time";
+            let help = "Trust domains whose last bundle fetch failed";
             let name = "federated_bundles_failing";
             registry.register(name, help, self.federated_bundles_failing.clone());
-            let help = "1 while the key-encryption key is absent";
+            let help = "1 while the key-encryption key is missing";
             registry.register("vault_sealed", help, self.sealed.clone());
             self.external_keys.register(registry);
         });
@@ -343,29 +344,29 @@ impl Metrics {
 
     fn register_raft(&self) {
         self.registry.register(|registry| {
-            let help = "1 while a quorum of the servers answers this one";
+            let help = "1 while this server can reach a quorum";
             registry.register("quorum_answers", help, self.quorum_answers.clone());
             let help = "1 on the leader";
             registry.register("raft_is_leader", help, self.raft_is_leader.clone());
             registry.register("raft_term", "Raft term", self.raft_term.clone());
-            let help = "Last log entry applied here";
+            let help = "Index of the last Raft log entry that this server has applied";
             registry.register("raft_applied_index", help, self.raft_applied_index.clone());
-            let help = "Last log entry here";
+            let help = "Index of this server's last Raft log entry";
             registry.register(
                 "raft_last_log_index",
                 help,
                 self.raft_last_log_index.clone(),
             );
-            let help = "Changes of leader seen by this server";
+            let help = "Leader changes seen by this server";
             registry.register(
                 "raft_leader_changes",
                 help,
                 self.raft_leader_changes.clone(),
             );
             self.links.register(registry);
-            let help = "Leaves of the audit log";
+            let help = "Events in the audit log";
             registry.register("audit_leaves", help, self.audit_leaves.clone());
-            let help = "Bytes that the audit log takes on this server's disk";
+            let help = "Size of the audit log on this server's disk";
             registry.register("audit_log_bytes", help, self.audit_bytes.clone());
             let help =
                 "When the audit log is expected to fill the disk, Unix seconds; 0: no forecast";
@@ -376,24 +377,24 @@ impl Metrics {
             registry.register(name, help, self.audit_checkpoint.clone());
             registry.register(
                 "backup_last_timestamp_seconds",
-                "When the last backup of the cluster was made, Unix seconds",
+                "When the last backup of the cluster was created, Unix seconds",
                 self.backup.clone(),
             );
             registry.register(
                 "issuing_held",
-                "1 while nothing is issued until a restore is confirmed",
+                "1 while issuance is paused until a restore is confirmed",
                 self.held.clone(),
             );
-            let help = "Critical actions without approval that nobody has confirmed yet";
+            let help = "Emergency actions that have not been confirmed yet";
             registry.register(
                 "unconfirmed_emergencies",
                 help,
                 self.unconfirmed_emergencies.clone(),
             );
-            let help = "Since when no quorum of witnesses has cosigned the audit log, in seconds";
+            let help = "Seconds since a quorum of witnesses last covered the whole audit log";
             let name = "witness_quorum_age_seconds";
             registry.register(name, help, self.witness_quorum_age.clone());
-            let help = "1 while that is longer than the cluster's settings allow";
+            let help = "1 while the witnesses' cosignatures are overdue";
             registry.register(
                 "witness_quorum_late",
                 help,
@@ -416,7 +417,7 @@ impl Metrics {
         self.registry.register(|registry| {
             let help = "How far this server's clock is ahead of the voters' median";
             registry.register("clock_offset_seconds", help, self.clock_offset.clone());
-            let help = "1 while this server's clock is near enough to the voters' to be used";
+            let help = "1 while this server's clock is in sync with the voters";
             registry.register("clock_good", help, self.clock_good.clone());
             let help = "How far the time of the last command is ahead of this server's clock";
             registry.register(
@@ -426,7 +427,7 @@ impl Metrics {
             );
             let help = "Members whose replicated state differs from this server's";
             registry.register("differing_members", help, self.differing_members.clone());
-            let help = "Servers that run as another cluster with the same identities";
+            let help = "Servers that run as a separate cluster with the same identities";
             registry.register("split_servers", help, self.servers_in_other_epochs.clone());
         });
     }

@@ -107,7 +107,7 @@ async fn show(Shared(consensus): Shared<Consensus>, method: Method, uri: Uri) ->
         .time_since_quorum()
         .is_none_or(|age| age > CACHE_MAX_AGE);
     if is_old || keys.is_empty() {
-        let text = "Not available now. Try again in a moment.\n";
+        let text = "Temporarily unavailable. Try again in a moment.\n";
         return answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text.into());
     }
     match resource {

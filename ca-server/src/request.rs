@@ -454,7 +454,7 @@ impl RequestGuard {
         if is_ours && id.is_agent() {
             return Ok(id);
         }
-        let problem = format!("is {id}, which is no agent of this trust domain");
+        let problem = format!("is {id}, which is not an agent of this trust domain");
         Err(ApiError::invalid(field, problem))
     }
 }
@@ -504,6 +504,6 @@ pub fn parse_idempotency_key<T>(request: &Request<T>) -> Result<Option<[u8; 16]>
         return Ok(None);
     };
     let key = <[u8; 16] as hex::FromHex>::from_hex(value.as_bytes());
-    let malformed = |_| ApiError::invalid(IDEMPOTENCY_HEADER, "is not 32 hexadecimal digits");
+    let malformed = |_| ApiError::invalid(IDEMPOTENCY_HEADER, "must be 32 hexadecimal digits");
     key.map(Some).map_err(malformed)
 }

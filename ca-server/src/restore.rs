@@ -32,17 +32,17 @@ use crate::config::Config;
 /// An error restoring a cluster.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    #[error("the backup cannot be used")]
+    #[error("cannot use the backup")]
     Backup(#[from] BackupContentError),
-    #[error("the backup is of trust domain {found}, and the configuration names {expected}")]
+    #[error("the backup is for trust domain {found}, but the configuration specifies {expected}")]
     TrustDomainMismatch { found: String, expected: String },
-    #[error("{} is the data directory of a server that has a cluster", .0.display())]
+    #[error("{} is the data directory of a cluster member", .0.display())]
     DataDirHasCluster(PathBuf),
-    #[error("{} is not the data directory of a server that has a cluster", .0.display())]
+    #[error("{} is not the data directory of a cluster member", .0.display())]
     DataDirHasNoCluster(PathBuf),
     #[error(transparent)]
     DataDirectory(#[from] StartError),
-    #[error("the server's data cannot be used")]
+    #[error("cannot use the server's data")]
     OpenData(#[from] OpenError),
     #[error(transparent)]
     NewEpoch(#[from] NewEpochError),
@@ -92,7 +92,7 @@ async fn read_survivor(
     files.check_keys()?;
     let cluster_id = member.cluster_id().ok_or_else(|| StartError::File {
         path: files.data_dir().join("server.json"),
-        problem: "cluster_id cannot be used".to_owned(),
+        problem: "cluster_id is invalid".to_owned(),
     })?;
     let raft = RaftConfig::new(
         member.node_id,

@@ -154,7 +154,7 @@ impl UnresolvedCaller {
         }
         let Some(trust) = trust else {
             return Self::Caller(Caller::with_expired_svid(
-                "there is no cluster yet".to_owned(),
+                "the cluster is not initialized".to_owned(),
                 source,
             ));
         };

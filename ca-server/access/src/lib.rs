@@ -35,14 +35,14 @@ pub use self::view::ScopedState;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AccessDenied {
     /// The caller presented no identity.
-    #[error("{} needs an identity: {}", .action.name(), .action.allowed_callers())]
+    #[error("{} requires authentication: {}", .action.name(), .action.allowed_callers())]
     Unauthenticated { action: Action },
     /// The caller's identity is not allowed to perform the action.
-    #[error("{caller} may not call {}: it is for {}", .action.name(), .action.allowed_callers())]
+    #[error("{caller} may not call {}: it is restricted to {}", .action.name(), .action.allowed_callers())]
     Forbidden { action: Action, caller: String },
     /// None of the caller's roles allows the action.
     #[error(
-        "{caller} may not call {}: it needs role {}, which an admin gives with `mintmark grant create`",
+        "{caller} may not call {}: it needs role {}, which an admin can grant with `mintmark grant create`",
         .action.name(), .action.allowed_operator_roles()
     )]
     MissingRole { action: Action, caller: SpiffeId },
@@ -53,7 +53,7 @@ pub enum AccessDenied {
         source: OperatorDenial,
     },
     /// The caller's SVID was valid when it connected, but no longer is.
-    #[error("the SVID that this connection was made with no longer verifies: {problem}")]
+    #[error("the SVID that authenticated this connection is no longer valid: {problem}")]
     ExpiredSvid { action: Action, problem: String },
     /// The caller's SVID was not issued by an authority that this cluster trusts.
     #[error("the client certificate is not trusted: {problem}")]

@@ -43,7 +43,7 @@ pub enum AgentDenial {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperatorDenial {
     /// The operator does not exist, or has not signed in recently.
-    #[error("nobody has signed in as this operator lately")]
+    #[error("this operator has not signed in recently")]
     Unknown,
     /// The session has ended.
     #[error("the session has ended")]

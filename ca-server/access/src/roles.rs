@@ -435,11 +435,11 @@ impl Action {
     #[must_use]
     pub fn allowed_callers(self) -> &'static str {
         match self.roles() {
-            [CallerRole::Local] => "the server's private socket",
+            [CallerRole::Local] => "the server's admin socket",
             [CallerRole::Agent] => "attested agents with their current SVID",
             [CallerRole::Anyone] => "anyone",
             [] => "operators with a role",
-            _ => "the server's private socket, or an X.509-SVID whose entry is marked admin",
+            _ => "the server's admin socket, or an X.509-SVID whose entry is marked admin",
         }
     }
 }

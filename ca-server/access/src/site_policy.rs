@@ -106,7 +106,7 @@ impl PolicyEvaluator {
         let _slot = self.slots.acquire().await;
         let output = run_with_input(&self.program, arguments, input, EVALUATION_TIMEOUT).await;
         let output = output.map_err(|error| {
-            format!("it cannot be evaluated within its limits of time and memory: {error}")
+            format!("its evaluation exceeded the time or memory limits: {error}")
         })?;
         serde_json::from_slice(&output).map_err(|error| error.to_string())
     }

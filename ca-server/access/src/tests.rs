@@ -627,8 +627,8 @@ fn the_state_takes_from_admins_and_operators_what_the_api_offers_them_and_nothin
         let is_taken = |actor| {
             let applied = cluster.clone().apply(actor, body.clone());
             let (refusal, detail) = (applied.result.refusal(), applied.result.detail);
-            let is_about_sender = detail == "the caller may not do this"
-                || refusal == Refusal::OutOfRole && detail == "no role allows this";
+            let is_about_sender = detail == "the caller is not authorized for this action"
+                || refusal == Refusal::OutOfRole && detail == "no role permits this action";
             !is_about_sender
         };
         let for_admins = action.is_some_and(|action| action.roles().contains(&CallerRole::Admin));

@@ -41,19 +41,19 @@ const HASH_BYTES: usize = 1024 * 1024;
 /// Why a round of backfill ended early.
 #[derive(Debug, Error)]
 enum BackfillError {
-    #[error("a member could not be asked")]
+    #[error("the request to a member failed")]
     Call(#[from] CallError),
-    #[error("the answer broke off")]
+    #[error("the response was interrupted")]
     Stream(#[from] Box<tonic::Status>),
-    #[error("the answer took too long")]
+    #[error("the response timed out")]
     Timeout,
-    #[error("the answer has other leaves than were asked for")]
+    #[error("the response does not contain the requested leaves")]
     OtherLeaves,
-    #[error("nobody is asked")]
+    #[error("no member is available")]
     NoMember,
     #[error("the leaves do not hash to the root of the state")]
     Root,
-    #[error("the leaves cannot be stored")]
+    #[error("cannot store the leaves")]
     Store(#[from] StoreError),
 }
 
@@ -131,7 +131,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
                 Err(error) => tracing::info!(
                     member = member.map(|member| member.node),
                     error = describe_with_causes(&error),
-                    "audit leaves are still missing"
+                    "audit events are still missing"
                 ),
             }
         }
@@ -269,7 +269,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         }
         self.leaves().set_lost(lost);
         self.leaves().accept_fetched(size).await?;
-        tracing::info!(size, "all audit leaves are here");
+        tracing::info!(size, "all audit events were fetched");
         self.lost.report_lost(&newly_lost);
         Ok(())
     }

@@ -162,7 +162,7 @@ impl MemberPoller {
             }
             Err(error) => {
                 self.presence.record_failure(&member, &error);
-                tracing::debug!(%error, "a member could not be compared with");
+                tracing::debug!(%error, "cannot compare the state with a member");
             }
         }
         member.node
@@ -203,15 +203,17 @@ pub async fn log_clock_changes(clocks: MemberClocks, stop: CancellationToken) {
         let state = *changes.borrow_and_update();
         match state {
             ClockState::Unknown => {
-                tracing::debug!("this server's clock is not compared with the voters' yet");
+                tracing::debug!(
+                    "this server's clock has not been checked against the voters' clocks yet"
+                );
             }
             ClockState::Good(offset) => {
-                tracing::info!(%offset, "this server's clock is near the voters'");
+                tracing::info!(%offset, "this server's clock is in sync with the voters");
             }
             ClockState::Skewed(offset) => tracing::error!(
                 %offset,
-                "this server's clock is wrong: it neither proposes, campaigns nor signs. Correct it (`timedatectl` \
-                 shows whether NTP does); `mintmark cluster status` shows the offset"
+                "this server's clock is wrong, so it does not propose, campaign or sign. Correct the clock \
+                 (`timedatectl` shows the NTP status); `mintmark cluster status` shows the offset"
             ),
         }
         tokio::select! {

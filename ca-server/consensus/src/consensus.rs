@@ -612,10 +612,10 @@ impl<S: ReplicatedState> Consensus<S> {
         // A panic in the library was reported when it happened.
         let _ = self.0.raft.shutdown().await;
         if let Err(error) = self.0.machine.leaves().flush().await {
-            tracing::warn!(%error, "audit leaves were not written; the log still has them");
+            tracing::warn!(%error, "cannot write audit events; they remain in the Raft log");
         }
         if let Err(error) = self.0.log.close().await {
-            tracing::warn!(%error, "the end of the log was not written");
+            tracing::warn!(%error, "cannot write the end of the Raft log");
         }
     }
 }

@@ -19,7 +19,7 @@ pub enum ConvertError {
     MissingField(&'static str),
     /// A membership without voters, with more than two configurations, or with a voter
     /// that has no address.
-    #[error("the membership is not valid")]
+    #[error("the membership is invalid")]
     InvalidMembership,
     #[error("log entries are not consecutive")]
     NonConsecutiveEntries,

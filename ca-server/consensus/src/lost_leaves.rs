@@ -47,14 +47,16 @@ pub struct MissingLeaves {
 #[derive(Debug, Error)]
 enum ReplacementObstacle {
     #[error(
-        "it may be on {0}: start that server. Only if it is lost for good, remove it: `mintmark cluster remove`"
+        "it may be on {0}: start that server. Remove it with `mintmark cluster remove` only if it is permanently \
+         lost"
     )]
     Silent(String),
     #[error(
-        "its hash is not recorded here; it comes from another server if one has it, else only from a backup"
+        "its hash is not recorded on this server; it can be recovered from another server that has it, or from a \
+         backup"
     )]
     Unknown,
-    #[error("the disk fails")]
+    #[error("the disk is failing")]
     Store(#[from] StoreError),
 }
 
@@ -111,8 +113,8 @@ impl LostLeaves {
                     tracing::warn!(
                         leaf = gap.leaves.start,
                         error,
-                        "an audit leaf is missing on every server that answers; SVIDs are issued as before, but backups \
-                         and audit sinks wait for it"
+                        "an audit event is missing on every reachable server; issuance continues, but backups \
+                         and audit sinks are blocked"
                     );
                     trouble.told = Some(error);
                 }
@@ -127,8 +129,8 @@ impl LostLeaves {
             tracing::error!(
                 first,
                 last = end.saturating_sub(1),
-                "the text of audit leaves is lost: no server has it any more; the log keeps their hashes, and \
-                 `mintmark audit list --action audit.lost` shows which"
+                "audit events are lost: no server has their content. The log keeps their hashes, and `mintmark \
+                 audit list --action audit.lost` lists them"
             );
         }
         if let Some(((start, _), (_, end))) = lost.first().zip(lost.iter().last()) {

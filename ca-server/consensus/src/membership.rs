@@ -47,25 +47,25 @@ pub enum MembershipError {
     #[error("the cluster has no leader")]
     NoLeader,
     /// Timed out waiting for the previous change.
-    #[error("another change of the membership is under way")]
+    #[error("another membership change is in progress")]
     InProgress,
     /// Only learners can be promoted.
-    #[error("the member is not known")]
+    #[error("unknown member")]
     UnknownNode,
     /// The learner's log must catch up first.
-    #[error("the log of the member is too far behind")]
+    #[error("the member's log is too far behind")]
     LogTooFarBehind,
     /// The learner or the remaining voters must fetch the audit leaves first. Also returned if a member does not report
     /// whether it has them.
-    #[error("audit leaves have to be fetched first")]
+    #[error("audit events must be fetched first")]
     AuditLeavesMissing,
     /// The member's or the leader's clock is too far from the voters'.
-    #[error("the member's clock is too far from the voters' clocks, or not known yet")]
+    #[error("the member's clock offset from the voters is too large, or not known yet")]
     ClockNotInSync,
     #[error("the last voter cannot be removed")]
     LastVoter,
     /// Without this member, nothing could be committed, not even the promotion of a replacement.
-    #[error("most of the remaining voters do not answer")]
+    #[error("most of the remaining voters are unreachable")]
     NoQuorum,
     /// The change may have been committed.
     #[error("the outcome of the change is unknown")]
@@ -234,7 +234,7 @@ impl MembershipChanges {
             // openraft never responds for an entry that a later leader's snapshot replaced.
             let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.finish_joint()).await;
             if let Err(error) = finished.unwrap_or(Err(MembershipError::OutcomeUnknown)) {
-                tracing::debug!(%error, "a membership change waits to be finished");
+                tracing::debug!(%error, "a membership change is pending");
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         }
@@ -286,7 +286,7 @@ impl MembershipChanges {
         match answer {
             Ok(answer) => outcome_from_pb(&answer),
             Err(error) => {
-                tracing::debug!(%error, "a membership change could not be forwarded");
+                tracing::debug!(%error, "cannot forward a membership change");
                 Err(MembershipError::OutcomeUnknown)
             }
         }

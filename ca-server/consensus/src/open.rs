@@ -28,17 +28,17 @@ const OWNER: &str = "owner";
 /// A failure to start a member.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    #[error("the data folder {} is in use by another process", folder.display())]
+    #[error("the data directory {} is in use by another process", folder.display())]
     Locked { folder: PathBuf },
     /// The directory belongs to another cluster and was left unchanged.
-    #[error("the data folder {} belongs to cluster {found}, not to {expected}", folder.display())]
+    #[error("the data directory {} belongs to cluster {found}, not to {expected}", folder.display())]
     ClusterIdMismatch {
         folder: PathBuf,
         found: String,
         expected: ClusterId,
     },
     /// The directory belongs to another member and was left unchanged.
-    #[error("the data folder {} belongs to member {found}, not to {expected}", folder.display())]
+    #[error("the data directory {} belongs to member {found}, not to {expected}", folder.display())]
     NodeIdMismatch {
         folder: PathBuf,
         found: NodeId,
@@ -46,8 +46,7 @@ pub enum OpenError {
     },
     /// The member has run before, but its log was lost or deleted.
     #[error(
-        "{} is missing although this member has taken part before; remove the member and \
-         admit it under a new id", path.display()
+        "{} is missing although this member has run before; remove the member and admit it under a new id", path.display()
     )]
     LogMissing { path: PathBuf },
     /// The directory's owner file is unreadable.
@@ -57,19 +56,19 @@ pub enum OpenError {
         /// The kind of damage.
         damage: RecordDamage,
     },
-    #[error("the data folder {} cannot be used", folder.display())]
+    #[error("cannot use the data directory {}", folder.display())]
     FolderUnusable {
         folder: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    #[error("the stores cannot be opened")]
+    #[error("cannot open the stores")]
     Store(#[from] StoreError),
-    #[error("the state cannot be restored")]
+    #[error("cannot restore the state")]
     StateMachine(#[from] StateMachineError),
-    #[error("the log cannot be applied")]
+    #[error("cannot apply the log")]
     Replay(#[source] Arc<StateMachineError>),
-    #[error("heartbeat and election times do not fit together: {0}")]
+    #[error("inconsistent heartbeat and election timeouts: {0}")]
     InvalidTiming(String),
     #[error("consensus did not start: {0}")]
     Consensus(String),

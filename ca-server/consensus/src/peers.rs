@@ -65,33 +65,33 @@ pub type Client = PeerClient<Channel>;
 #[derive(Debug, Error)]
 pub enum CallError {
     /// The membership contains a malformed address.
-    #[error("the address of member {node} is not valid")]
+    #[error("member {node} has an invalid address")]
     InvalidAddress {
         node: NodeId,
         /// The parse error.
         source: AddressError,
     },
-    #[error("member {node} did not answer in time")]
+    #[error("the request to member {node} timed out")]
     Timeout { node: NodeId },
     /// The peer or the transport returned an error.
-    #[error("member {node} did not accept the call")]
+    #[error("member {node} rejected the request")]
     Status {
         node: NodeId,
         /// The returned status.
         source: Box<Status>,
     },
     /// This member rejected the peer.
-    #[error("the answer of member {node} is not accepted")]
+    #[error("the response of member {node} was rejected")]
     Refused { node: NodeId, source: PeerRefusal },
     /// The response is malformed.
-    #[error("member {node} sent an answer that makes no sense")]
+    #[error("member {node} sent a malformed response")]
     InvalidResponse {
         node: NodeId,
         /// The conversion error.
         source: ConvertError,
     },
     /// The peer's record could not be persisted.
-    #[error("the log cannot remember the peer")]
+    #[error("cannot record the peer in the log store")]
     Store(#[from] StoreError),
 }
 
@@ -278,10 +278,16 @@ impl PeerClients {
             match found {
                 Ok(_) if self.addresses().address_of(member) == at.address => return,
                 Ok(_) => {
-                    tracing::info!(node = at.node, address = at.address, "a member has moved");
+                    tracing::info!(
+                        node = at.node,
+                        address = at.address,
+                        "a member's address has changed"
+                    );
                     return self.addresses().record_working_address(at);
                 }
-                Err(error) => tracing::debug!(address = at.address, %error, "nobody is there"),
+                Err(error) => {
+                    tracing::debug!(address = at.address, %error, "no member at this address")
+                }
             }
         }
     }
@@ -316,7 +322,7 @@ impl PeerClients {
         let met = self.sessions().accept_hello(to.node, hello).await;
         met.map_err(|error| match error {
             HelloError::Refused(source) => {
-                tracing::error!(error = %source, "a member of the cluster is refused");
+                tracing::error!(error = %source, "rejected a cluster member");
                 CallError::Refused {
                     node: to.node,
                     source,

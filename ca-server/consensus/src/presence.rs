@@ -76,7 +76,7 @@ impl MemberReachability {
         let before = self.lock().insert(member.node, seen);
         if before.is_some_and(|before| before.is_missed) {
             let RemoteMember { node, address } = member;
-            tracing::info!(node, address, "the other server answers again");
+            tracing::info!(node, address, "the other server is reachable again");
         }
     }
 
@@ -99,8 +99,8 @@ impl MemberReachability {
             node,
             address,
             error = describe_with_causes(error),
-            "another server cannot be reached: start it if it has ended (`mintmark server run`), else look at the \
-             network between; `mintmark cluster status` shows who answers"
+            "another server is unreachable: start it if it has stopped (`mintmark server run`), or check the \
+             network; `mintmark cluster status` shows which servers are reachable"
         );
     }
 

@@ -53,7 +53,7 @@ pub enum ProposeError {
     #[error("the cluster has no leader")]
     NoLeader,
     /// Too many commands wait; it changes nothing.
-    #[error("too many commands are waiting")]
+    #[error("too many commands are pending")]
     Overloaded,
     /// It is longer than the log takes; it changes nothing.
     #[error("the command is too long")]
@@ -65,7 +65,7 @@ pub enum ProposeError {
     #[error("this server's clock is {0}, so it does not propose")]
     ClockSkew(ClockOffset),
     /// This server no longer takes part; it changes nothing.
-    #[error("this server has left consensus")]
+    #[error("this server is no longer participating in consensus")]
     Stopped,
 }
 
@@ -259,7 +259,7 @@ impl Proposer {
         match answer {
             Ok(answer) => ProposeOutcome::from_pb(answer),
             Err(error) => {
-                tracing::debug!(%error, "a proposal could not be forwarded");
+                tracing::debug!(%error, "cannot forward a proposal");
                 ProposeOutcome::Unknown
             }
         }

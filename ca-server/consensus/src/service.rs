@@ -105,7 +105,7 @@ impl PeerService {
                     .log_limiter
                     .may_log_deduplicated("", &refusal.to_string())
             {
-                tracing::warn!(error = %refusal, "a caller on the peers' port is refused");
+                tracing::warn!(error = %refusal, "rejected a caller on the peer port");
             }
             refusal.into_status()
         })
@@ -181,7 +181,9 @@ impl PeerService {
         use pb::snapshot_chunk::Part;
         let first = next_part(&mut parts).await?.and_then(|chunk| chunk.part);
         let Some(Part::Begin(begin)) = first else {
-            return Err(Status::invalid_argument("a snapshot begins with its head"));
+            return Err(Status::invalid_argument(
+                "a snapshot must start with its header",
+            ));
         };
         let vote = convert::vote_from_pb(begin.vote).map_err(malformed)?;
         let head = begin.meta.ok_or(ConvertError::MissingField("meta"));
@@ -193,20 +195,22 @@ impl PeerService {
         let mut content = BytesMut::with_capacity(expected.min(SNAPSHOT_BUFFER_LEN));
         while let Some(chunk) = next_part(&mut parts).await? {
             let Some(Part::Data(data)) = chunk.part else {
-                return Err(Status::invalid_argument("a snapshot has one head"));
+                return Err(Status::invalid_argument(
+                    "a snapshot must have only one header",
+                ));
             };
             if content.len().saturating_add(data.len()) > expected {
                 return Err(Status::data_loss(
-                    "the snapshot is longer than its head says",
+                    "the snapshot is longer than its header declares",
                 ));
             }
             content.extend_from_slice(&data);
         }
         if content.len() != expected {
-            return Err(Status::data_loss("the snapshot is cut short"));
+            return Err(Status::data_loss("the snapshot is truncated"));
         }
         if without_blocking_priority_tasks(|| Sha256::digest(&content)).as_slice() != head.sha256 {
-            return Err(Status::data_loss("the snapshot is damaged"));
+            return Err(Status::data_loss("the snapshot is corrupt"));
         }
         let membership = convert::stored_membership_from_pb(head.last_membership);
         let meta = SnapshotMeta {
@@ -226,7 +230,7 @@ async fn next_part(
     let part = tokio::time::timeout(SNAPSHOT_PART_TIMEOUT, parts.message()).await;
     part.unwrap_or_else(|_| {
         Err(Status::deadline_exceeded(
-            "the rest of the snapshot did not arrive",
+            "the snapshot transfer is incomplete",
         ))
     })
 }
@@ -237,7 +241,7 @@ fn malformed(error: ConvertError) -> Status {
 }
 
 fn stopped<E: std::fmt::Display>(error: E) -> Status {
-    tracing::debug!(%error, "consensus cannot answer");
+    tracing::debug!(%error, "consensus is unavailable");
     Status::unavailable("consensus has stopped on this server")
 }
 
@@ -256,7 +260,7 @@ impl Peer for PeerService {
                     .log_limiter
                     .may_log_deduplicated("", &refusal.to_string())
                 {
-                    tracing::error!(error = %refusal, "a member of the cluster is refused");
+                    tracing::error!(error = %refusal, "rejected a cluster member");
                 }
                 refusal.into_status()
             }
@@ -351,10 +355,10 @@ impl Peer for PeerService {
         let node = self.caller(&request, false)?;
         let message = request.into_inner();
         let command = pb::Command::decode(message.command.as_slice())
-            .map_err(|_| Status::invalid_argument("the command cannot be decoded"))?;
+            .map_err(|_| Status::invalid_argument("cannot decode the command"))?;
         if command.proposer != node {
             return Err(Status::invalid_argument(
-                "the command names another proposer",
+                "the command names a different proposer",
             ));
         }
         if !self.auth.is_known_member(node) {
@@ -390,13 +394,13 @@ impl Peer for PeerService {
         // Contacting the followers would keep them from electing another leader.
         if self.clocks.check().skew().is_some() {
             return Err(Status::failed_precondition(
-                "this server's clock is wrong, so it no longer leads",
+                "this server's clock is wrong, so it has stepped down as leader",
             ));
         }
         let index = match self.reads.confirm().await {
             Ok(index) => index,
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
-                return Err(Status::failed_precondition("this server does not lead"));
+                return Err(Status::failed_precondition("this server is not the leader"));
             }
             Err(error) => return Err(stopped(error)),
         };
@@ -461,8 +465,8 @@ fn absent(error: ReadLeavesError) -> Status {
             Status::out_of_range(error.to_string())
         }
         ReadLeavesError::Store(error) => {
-            tracing::error!(%error, "audit leaves cannot be read");
-            Status::data_loss("audit leaves cannot be read")
+            tracing::error!(%error, "cannot read audit events");
+            Status::data_loss("cannot read audit events")
         }
     }
 }

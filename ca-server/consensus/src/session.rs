@@ -40,7 +40,7 @@ pub type InstanceId = [u8; 16];
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PeerRefusal {
     /// The certificate does not match the claimed node ID.
-    #[error("the certificate is not that of member {node}")]
+    #[error("the certificate does not belong to member {node}")]
     NotAuthorized {
         /// The claimed node ID.
         node: NodeId,
@@ -57,7 +57,7 @@ pub enum PeerRefusal {
         node: NodeId,
     },
     /// A different member responded at the address.
-    #[error("member {found} answers where member {expected} should")]
+    #[error("expected member {expected}, but member {found} responded")]
     WrongNode {
         /// The member that was dialled.
         expected: NodeId,
@@ -66,8 +66,8 @@ pub enum PeerRefusal {
     },
     /// Its store was replaced, so the votes and log entries that it had confirmed are gone.
     #[error(
-        "member {node} has another store than before: its disk was wiped or replaced; \
-         remove it and admit it under a new id"
+        "the store of member {node} has changed: its disk was wiped or replaced; remove it and admit it under a \
+         new id"
     )]
     DiskWiped { node: NodeId },
     /// The log is shorter than the position that the member acknowledged.
@@ -76,14 +76,14 @@ pub enum PeerRefusal {
          back; remove it and admit it under a new id"
     )]
     RolledBack { node: NodeId },
-    #[error("member {node} speaks version {found} of the peers' protocol")]
+    #[error("member {node} uses version {found} of the peer protocol")]
     ProtocolVersionMismatch {
         node: NodeId,
         /// The peer's protocol version.
         found: u32,
     },
     /// One side has restarted since the last Hello.
-    #[error("member {node} has to say hello first")]
+    #[error("member {node} must send Hello first")]
     NoSession { node: NodeId },
     /// Metadata that every call carries is missing or malformed.
     #[error("{0} is missing or malformed")]
@@ -436,7 +436,7 @@ pub enum HelloError {
     #[error(transparent)]
     Refused(#[from] PeerRefusal),
     /// The peer's record could not be persisted.
-    #[error("the log cannot remember the peer")]
+    #[error("cannot record the peer in the log store")]
     Store(#[from] StoreError),
 }
 

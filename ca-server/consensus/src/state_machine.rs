@@ -37,13 +37,13 @@ use crate::store::leaves::LeafStore;
 /// A fatal state machine failure.
 #[derive(Debug, Error)]
 pub enum StateMachineError {
-    #[error("the store of the state failed")]
+    #[error("the state store failed")]
     Store(#[from] StoreError),
     /// A log entry that a correct leader would never write.
-    #[error("log entry {0} holds no commands that can be decoded")]
+    #[error("cannot decode the commands in log entry {0}")]
     UndecodableEntry(LogId),
     /// A newer server wrote the entry. Applying it here would make the state diverge.
-    #[error("log entry {0} holds a command that only a newer version of the server knows")]
+    #[error("log entry {0} contains a command that only a newer version of the server knows")]
     WrittenByNewerServer(LogId),
     /// A bug. Every member stops at the same entry.
     #[error("applying log entry {log_id} panicked: {message}")]
@@ -56,7 +56,7 @@ pub enum StateMachineError {
     #[error("the state is in the middle of a log entry")]
     EntryPartlyApplied,
     /// A checkpoint or snapshot cannot be decoded.
-    #[error("the snapshot cannot be decoded")]
+    #[error("cannot decode the snapshot")]
     UndecodableSnapshot(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -209,7 +209,7 @@ impl<S: ReplicatedState> StateMachine<S> {
 
     /// Records a failure and converts it for openraft, which then stops.
     fn failed(&self, error: StateMachineError) -> AnyError {
-        tracing::error!(%error, "the state machine failed; this server stops");
+        tracing::error!(%error, "the state machine failed; stopping this server");
         let error = Arc::new(error);
         let any = AnyError::new(&*error);
         // Later failures are consequences of the first.

@@ -46,7 +46,7 @@ pub enum StoreError {
         source: Arc<redb::Error>,
     },
     /// The file system or `redb` returned an error. After a failed write, the file is not written again.
-    #[error("{file} cannot be read or written")]
+    #[error("cannot read or write {file}")]
     Io {
         file: &'static str,
         #[source]
@@ -59,13 +59,13 @@ pub enum StoreError {
         file: &'static str,
     },
     /// A disk operation panicked or was cancelled by shutdown.
-    #[error("work on {file} did not finish")]
+    #[error("an operation on {file} did not finish")]
     Interrupted {
         /// The store's file name.
         file: &'static str,
     },
     /// An audit leaf was appended again with different content, which means that replicas have diverged.
-    #[error("audit leaf {index} differs from the one that is stored")]
+    #[error("audit event {index} differs from the stored one")]
     LeafDiffers {
         /// Index of the leaf.
         index: u64,

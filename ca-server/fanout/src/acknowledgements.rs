@@ -124,7 +124,7 @@ impl AcknowledgementQueue {
             let actor = Actor::server(node_id);
             let body = command::Body::AcknowledgeBundle(body);
             if let Err(error) = consensus.propose(body, actor, None).await {
-                tracing::debug!(%error, "acknowledgements are not recorded yet");
+                tracing::debug!(%error, "cannot record acknowledgements yet");
                 self.put_back(gathered, matches!(error, ProposeError::OutcomeUnknown));
             }
         }

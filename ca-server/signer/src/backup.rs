@@ -27,11 +27,11 @@ const STATE_FRAME_BYTES: usize = 256 * 1024;
 /// An error writing a backup.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    #[error("the keys cannot be opened")]
+    #[error("cannot decrypt the keys")]
     Keyring(#[from] KeyringError),
-    #[error("the backup cannot be encrypted")]
+    #[error("cannot encrypt the backup")]
     Encrypt(#[from] io::Error),
-    #[error("the backup cannot be signed")]
+    #[error("cannot sign the backup")]
     Sign(#[from] StatementError),
 }
 

@@ -50,12 +50,12 @@ pub enum IssueError {
     #[error("entry {0} does not exist")]
     NoEntry(EntryId),
     /// No entry matches the pod.
-    #[error("no entry gives this pod an identity")]
+    #[error("no entry matches this pod")]
     NoPodEntry,
     /// The entry's TTL is below the minimum that Kubernetes accepts.
     #[error(
-        "the certificates of entry {id} live for {}, and Kubernetes accepts none below {}; give the entry a longer \
-         `x509_svid_ttl`, or let the pod use the Workload API", DurationText(*.ttl), DurationText(POD_SVID_TTL_MIN)
+        "the certificates of entry {id} have a TTL of {}, but Kubernetes requires at least {}; increase the \
+         entry's `x509_svid_ttl`, or use the Workload API in the pod", DurationText(*.ttl), DurationText(POD_SVID_TTL_MIN)
     )]
     PodTtlTooShort {
         id: EntryId,
@@ -64,8 +64,8 @@ pub enum IssueError {
     },
     /// The entry's TTL is long enough for Kubernetes, but the authority's validity is not.
     #[error(
-        "the authority that signs is valid from {not_before} until {not_after}, which leaves too little time: Kubernetes \
-         accepts no certificate that lives for less than {}. The pod waits for the next authority",
+        "the active authority is valid from {not_before} until {not_after}, which leaves too little time: \
+         Kubernetes requires a certificate lifetime of at least {}. The pod must wait for the next authority",
         DurationText(POD_SVID_TTL_MIN)
     )]
     PodAuthorityEndsSoon {
@@ -75,32 +75,32 @@ pub enum IssueError {
         not_after: Timestamp,
     },
     /// The entry for an exchanged token was deleted or changed.
-    #[error("the entry for this token was deleted or changed a moment ago: get a new token")]
+    #[error("the entry for this token was just deleted or changed: get a new token")]
     TokenExchangeEntryGone,
     /// The caller has seen a newer revision than this server.
     #[error("this server is behind the caller")]
     ServerBehindCaller,
     /// The cluster does not exist yet.
-    #[error("the cluster is not initialised")]
+    #[error("the cluster is not initialized")]
     NotReady,
     /// The last command's time is ahead of this server's clock, so `apply()` would reject the intent.
     #[error(
-        "the cluster's time is {:.3} s ahead of this server's clock; nothing is issued until the clock \
-         has caught up", .0.as_secs_f64()
+        "the cluster's time is {:.3} s ahead of this server's clock; issuance is paused until the clock catches \
+         up", .0.as_secs_f64()
     )]
     ClusterTimeAhead(Duration),
     /// This server's clock is skewed, regardless of the cluster's time.
-    #[error("this server's clock is {0}, so it issues nothing")]
+    #[error("this server's clock is {0}, so it cannot issue SVIDs")]
     ClockSkew(ClockOffset),
     /// The active authority of this kind is tainted or expired, and the next one is not active yet.
-    #[error("no authority of kind {0} may sign now")]
+    #[error("no authority of kind {0} is available for signing")]
     NoAuthority(&'static str),
-    #[error("the authority's key cannot be used")]
+    #[error("cannot use the authority's key")]
     Keyring(#[from] KeyringError),
     /// The active authority's certificate does not parse.
-    #[error("the active authority's certificate is not usable")]
+    #[error("cannot use the active authority's certificate")]
     Authority(#[source] CaCertificateError),
-    #[error("the certificate profile does not allow it")]
+    #[error("the request violates the certificate profile")]
     Profile(#[source] ProfileError),
     /// The JWT claims are invalid.
     #[error("invalid JWT claims")]

@@ -31,10 +31,10 @@ use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
 /// An error using the vault.
 #[derive(Debug, Error)]
 pub enum VaultError {
-    #[error("this server is sealed: its key-encryption key is absent")]
+    #[error("this server is sealed: its key-encryption key is missing")]
     Sealed,
     /// The state holds no data key wrapped to this server.
-    #[error("data key {version} was not wrapped to this server")]
+    #[error("data key {version} was not wrapped for this server")]
     NoWrappedDataKey {
         /// The version of the missing data key.
         version: u32,
@@ -42,9 +42,9 @@ pub enum VaultError {
     /// A backup holds a data key of the wrong length.
     #[error("data key {version} is malformed")]
     MalformedDataKey { version: u32 },
-    #[error("the cluster's data key cannot be decrypted")]
+    #[error("cannot decrypt the cluster's data key")]
     UndecryptableDataKey(#[source] WrapError),
-    #[error("vault record {name} cannot be decrypted")]
+    #[error("cannot decrypt vault record {name}")]
     UndecryptableRecord { name: String, source: SealError },
 }
 
@@ -263,12 +263,12 @@ impl fmt::Debug for Vault {
 #[derive(Debug, Error)]
 pub enum OpenVaultError {
     /// The KEK or the sealed file cannot be used.
-    #[error("the vault cannot be opened")]
+    #[error("cannot open the vault")]
     Kek(#[from] KekError),
     /// There is no vault yet, and no KEK to seal a new one under.
-    #[error("a new vault needs a key-encryption key, and the configured one is absent")]
+    #[error("a new vault requires a key-encryption key, but the configured key is missing")]
     NoKek,
-    #[error("no key service unwraps the key-encryption key: {}", .0.join("; "))]
+    #[error("no key service could unwrap the key-encryption key: {}", .0.join("; "))]
     NoUsableCopy(Vec<String>),
 }
 

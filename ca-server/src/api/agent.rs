@@ -181,10 +181,10 @@ impl wire::agent_server::Agent for AgentService {
                 .is_everywhere();
             (state.trust_domain().cloned(), may_choose)
         });
-        let domain = domain.ok_or(ApiError::NotReady("no cluster yet"))?;
+        let domain = domain.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
         // An agent's ID ends in its token, so choosing the token would let the caller claim another agent's ID.
         if !may_choose && !request.get_ref().token.is_empty() {
-            let problem = "can only be chosen by role admin; omit it";
+            let problem = "requires the admin role; omit it";
             return Err(ApiError::invalid("token", problem).into());
         }
         let (now, entropy) = (host.clock.now(), host.entropy.as_ref());

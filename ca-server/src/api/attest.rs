@@ -64,7 +64,7 @@ impl AgentService {
             let first = messages.next().await.transpose()?;
             let params = match first.and_then(|message| message.step) {
                 Some(wire::attest_agent_request::Step::Params(params)) => params,
-                _ => Err(ApiError::invalid("params", "are what the first message must hold"))?,
+                _ => Err(ApiError::invalid("params", "are required in the first message"))?,
             };
             let (mut node, mut challenges) = StreamedNode::new(Box::pin(messages), caller.rate_limit_address());
             let mut attesting = Box::pin(self.attest_node(&caller, permit, presented, params, &mut node));
@@ -187,7 +187,7 @@ impl AgentService {
         if let Some(first) = namesakes.first() {
             tracing::warn!(
                 code = %code::NAMESAKE, %agent, name = %first.name, other = %first.agent,
-                "a machine joined with the name of another one, so both serve the entries below it"
+                "a node joined with the name of another node, so both serve that name's entries"
             );
         }
     }
@@ -200,7 +200,7 @@ impl AgentService {
     ) -> Result<Verified<NodeEvidence>, ApiError> {
         let consensus = &self.guard.consensus;
         let domain = consensus.read(|state| state.trust_domain().cloned());
-        let domain = domain.ok_or(ApiError::NotReady("no cluster yet"))?;
+        let domain = domain.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
         let attestor = self.attestors.get(&data.r#type)?;
         // An unfinished upgrade is not the node's fault, and no reason to call a cloud.
         if is_binding_method(attestor.method())
@@ -325,7 +325,7 @@ impl StreamedNode {
     }
 
     async fn challenge(&mut self, challenge: Vec<u8>) -> Result<Vec<u8>, AttestationError> {
-        const GONE: AttestationError = AttestationError::Malformed("a challenge has no answer");
+        const GONE: AttestationError = AttestationError::Malformed("no response to a challenge");
         self.rounds = self.rounds.saturating_add(1);
         if self.rounds > ROUNDS_MAX {
             return Err(AttestationError::Malformed("it needs too many challenges"));
@@ -335,7 +335,9 @@ impl StreamedNode {
         match answer.and_then(|message| message.step) {
             Some(wire::attest_agent_request::Step::ChallengeResponse(answer)) => {
                 if answer.len() > PAYLOAD_MAX {
-                    return Err(AttestationError::Malformed("an answer is too large"));
+                    return Err(AttestationError::Malformed(
+                        "a challenge response is too large",
+                    ));
                 }
                 Ok(answer)
             }

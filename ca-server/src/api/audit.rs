@@ -260,7 +260,9 @@ fn tile_error(path: &str, error: TileError) -> ApiError {
             item_name: path.to_owned(),
             size: checkpoint_size,
         },
-        TileError::NotRecorded => ApiError::NotReady("that part of the audit log is on its way"),
+        TileError::NotRecorded => {
+            ApiError::NotReady("that part of the audit log is still being replicated")
+        }
         error @ TileError::Erased => ApiError::Internal(error.to_string()),
         TileError::Unreadable(error) => error.into(),
     }
@@ -270,7 +272,7 @@ fn tile_error(path: &str, error: TileError) -> ApiError {
 fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
     let verifier = state
         .log_verifier()
-        .ok_or(ApiError::NotReady("there is no cluster yet"))?;
+        .ok_or(ApiError::NotReady("the cluster is not initialized"))?;
     Ok(wire::LogInfo {
         origin: verifier.name().to_owned(),
         vkey: verifier.to_string(),
@@ -381,7 +383,7 @@ impl From<SearchError> for ApiError {
     fn from(error: SearchError) -> Self {
         match error {
             SearchError::NotReady { .. } => {
-                Self::NotReady("the search index of the audit log is being made")
+                Self::NotReady("the search index of the audit log is still being built")
             }
             SearchError::Index(error) => Self::Internal(error.to_string()),
             SearchError::Leaves(error) => error.into(),

@@ -46,10 +46,10 @@ impl wire::bundle_server::Bundle for BundleService {
             self.0.check_fresh()?;
         }
         let bundle = self.0.consensus.read(|state| state.trust_bundle());
-        let bundle = bundle.ok_or(ApiError::NotReady("no cluster yet"))?;
+        let bundle = bundle.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
         // An empty bundle would invalidate every SVID of the trust domain.
         if bundle.is_empty() {
-            return Err(ApiError::NotReady("no authority yet").into());
+            return Err(ApiError::NotReady("no authority is active yet").into());
         }
         if let Some(agent) = permit.agent() {
             // SPIRE agents acknowledge a bundle implicitly, by polling again.
@@ -86,7 +86,7 @@ impl wire::bundle_server::Bundle for BundleService {
         let request = request.get_ref();
         foreign_authorities::append(&self.0, &permit, request).await?;
         let bundle = self.0.consensus.read(|state| state.trust_bundle());
-        let bundle = bundle.ok_or(ApiError::NotReady("no cluster yet"))?;
+        let bundle = bundle.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
         Ok(Response::new(bundle_to_spire(
             &bundle,
             request.output_mask.as_ref(),
@@ -99,7 +99,7 @@ impl wire::bundle_server::Bundle for BundleService {
     ) -> Result<Response<wire::PublishJwtAuthorityResponse>, Status> {
         Err(not_offered(
             "PublishJWTAuthority",
-            "this server has no downstream clusters",
+            "downstream clusters are not supported",
         ))
     }
 
@@ -109,7 +109,7 @@ impl wire::bundle_server::Bundle for BundleService {
     ) -> Result<Response<wire::PublishWitAuthorityResponse>, Status> {
         Err(not_offered(
             "PublishWITAuthority",
-            "this server has no downstream clusters",
+            "downstream clusters are not supported",
         ))
     }
 

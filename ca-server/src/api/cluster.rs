@@ -152,7 +152,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         let key = parse_idempotency_key(&request)?;
         let token_sha256 = request.into_inner().token_sha256;
         if token_sha256.len() != 32 {
-            Err(ApiError::invalid("token_sha256", "must have 32 bytes"))?;
+            Err(ApiError::invalid("token_sha256", "must be 32 bytes"))?;
         }
         let body = command::Body::RevokeJoinToken(RevokeJoinToken { token_sha256 });
         let proposer = permit.proposer();
@@ -244,7 +244,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .await?;
         let kind = match request.get_ref().kind() {
             AuthorityKind::Unspecified => Err(ApiError::invalid("kind", "is missing"))?,
-            AuthorityKind::Wit => Err(ApiError::invalid("kind", "is WIT, which is not offered"))?,
+            AuthorityKind::Wit => Err(ApiError::invalid("kind", "is WIT, which is not supported"))?,
             kind => kind,
         };
         let asked_for = Allowed::PrepareAuthority(approval::PrepareAuthority { kind: kind.into() });

@@ -305,7 +305,7 @@ impl EntryService {
         if sees_all {
             return Ok(());
         }
-        let problem = "can only be chosen by those whose scope is /; omit it";
+        let problem = "requires the scope /; omit it";
         Err(ApiError::invalid("id", problem))
     }
 
@@ -436,7 +436,7 @@ impl EntryService {
         self.0.consensus.read(|state| {
             let domain = state
                 .trust_domain()
-                .ok_or(ApiError::NotReady("no cluster yet"))?;
+                .ok_or(ApiError::NotReady("the cluster is not initialized"))?;
             entry
                 .validate(domain)
                 .map_err(|error| ApiError::invalid("entry", error))
@@ -464,7 +464,7 @@ fn check_dns_names(entry: &RegistrationEntry) -> Result<(), ApiError> {
 
 /// Returns the origin that the request assigns to new entries, if any.
 fn parse_origin<T>(request: &Request<T>) -> Result<Option<EntryOrigin>, ApiError> {
-    let malformed = || ApiError::invalid(ORIGIN_HEADER, "is not 8 hexadecimal digits");
+    let malformed = || ApiError::invalid(ORIGIN_HEADER, "must be 8 hexadecimal digits");
     let value = request.metadata().get(ORIGIN_HEADER);
     value
         .map(|value| EntryOrigin::from_hex(value.as_bytes()).ok_or_else(malformed))

@@ -267,7 +267,10 @@ impl ExchangeService {
             }
             several => {
                 let ids: Vec<&str> = several.iter().map(|(_, _, id)| &**id).collect();
-                let problem = format!("is needed, because the token gives {}", ids.join(" and "));
+                let problem = format!(
+                    "is required, because the token matches {}",
+                    ids.join(" and ")
+                );
                 Err(ApiError::invalid("spiffe_id", problem))
             }
         }
@@ -276,7 +279,7 @@ impl ExchangeService {
     fn trust_domain(&self) -> Result<TrustDomain, ApiError> {
         let domain = |state: &State| state.trust_domain().cloned();
         let domain = self.guard.consensus.read(domain);
-        domain.ok_or(ApiError::NotReady("no cluster yet"))
+        domain.ok_or(ApiError::NotReady("the cluster is not initialized"))
     }
 
     /// Fills in the default audience, and performs the validation that the state does not.
@@ -314,8 +317,8 @@ fn without_entry(issuer: &TokenIssuer, shown: &Selectors, spiffe_id: &str) -> St
         .map(ToString::to_string);
     let texts = texts.collect::<Vec<_>>().join(", ");
     let mut detail = match spiffe_id {
-        "" => format!("no entry below {} is for this token", issuer.name),
-        id => format!("no entry below {} gives {id} for this token", issuer.name),
+        "" => format!("no entry under {} matches this token", issuer.name),
+        id => format!("no entry under {} for {id} matches this token", issuer.name),
     };
     detail.push_str(&format!(". It showed {texts}"));
     let more = shown.iter().skip(SELECTORS_IN_ERROR_MAX).count();

@@ -52,7 +52,7 @@ pub(super) fn parse_foreign_domain(
     match guard.consensus.read(is_own) {
         true => Err(ApiError::invalid(
             "trust_domain",
-            "is the one of this server, which does not federate with itself",
+            "is this server's own trust domain; a trust domain cannot federate with itself",
         )),
         false => Ok(domain),
     }

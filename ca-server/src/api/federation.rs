@@ -40,7 +40,7 @@ impl wire::federation_server::Federation for FederationService {
         read.map_err(|_| ApiError::StaleState)?;
         let invitation = |state: &State| build_invitation(state, endpoint);
         let invitation = self.guard.consensus.read(invitation);
-        let invitation = invitation.ok_or(ApiError::NotReady("no authority yet"))?;
+        let invitation = invitation.ok_or(ApiError::NotReady("no authority is active yet"))?;
         Ok(Response::new(invitation))
     }
 

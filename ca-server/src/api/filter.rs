@@ -43,7 +43,7 @@ impl SetMatch {
             3 => Ok(Self::Any),
             other => Err(ApiError::invalid(
                 "match",
-                format!("is {other}, which means nothing"),
+                format!("has the unknown value {other}"),
             )),
         }
     }
@@ -70,7 +70,10 @@ pub fn parse_selector_match(
 ) -> Result<(SetMatch, Selectors), ApiError> {
     let asked = selectors_from_spire(field, &wire.selectors)?;
     if asked.is_empty() {
-        return Err(ApiError::invalid(field, "names no selector"));
+        return Err(ApiError::invalid(
+            field,
+            "must contain at least one selector",
+        ));
     }
     Ok((SetMatch::from_wire(wire.r#match)?, asked))
 }

@@ -108,7 +108,7 @@ impl LocalAuthorityService {
         let slots = self.guard.consensus.read(slots);
         match slots.active {
             Some(_) => Ok((permit, slots)),
-            None => Err(ApiError::NotReady("no authority yet")),
+            None => Err(ApiError::NotReady("no authority is active yet")),
         }
     }
 
@@ -142,12 +142,15 @@ impl LocalAuthorityService {
         let (permit, slots) = self.slots(request, action, kind).await?;
         check_given(id)?;
         if slots.prepared.is_none_or(|prepared| prepared.id != id) {
-            return Err(ApiError::invalid("authority_id", "is not the prepared one"));
+            return Err(ApiError::invalid(
+                "authority_id",
+                "is not the prepared authority",
+            ));
         }
         let ground = self.wait_until_known(id).await;
         let Some(ground) = ground else {
             return Err(forbidden_now(
-                "the servers have not shown yet that they can use the authority; try again in a few seconds",
+                "the servers have not yet proven that they can use the authority; retry in a few seconds",
             ));
         };
         let body = command::Body::ActivateAuthority(ActivateAuthority {
@@ -206,7 +209,7 @@ impl LocalAuthorityService {
         let (permit, slots) = self.slots(request, action, kind).await?;
         if slots.active.as_ref().and_then(upstream_id).is_some() {
             return Err(forbidden_now(
-                "the authorities are below an upstream one, and are withdrawn together with it",
+                "the authorities are signed by an upstream CA, and can only be revoked together with it",
             ));
         }
         check_given(id)?;
@@ -217,7 +220,7 @@ impl LocalAuthorityService {
         let proposer = permit.proposer();
         let is_old = slots.old.iter().any(|old| old.id == id);
         if !is_old && !self.guard.continues_approval_request(&proposer, &body) {
-            return Err(ApiError::invalid("authority_id", "is not an old one"));
+            return Err(ApiError::invalid("authority_id", "is not an old authority"));
         }
         self.guard.propose(proposer, body, None).await?;
         self.rotation.run_now();
@@ -249,10 +252,7 @@ impl LocalAuthorityService {
             return Err(ApiError::invalid(FIELD, "is missing"));
         }
         if id == present {
-            return Err(ApiError::invalid(
-                FIELD,
-                "is the one that signed the active authority",
-            ));
+            return Err(ApiError::invalid(FIELD, "signed the active authority"));
         }
         let is_below = |one: &Authority| upstream_id(one).as_ref() == Some(&id);
         let below: Vec<_> = slots.old.iter().filter(|old| is_below(old)).collect();
@@ -262,7 +262,7 @@ impl LocalAuthorityService {
             all.any(|one| is_withdrawn(one) && is_below(one))
         };
         if below.is_empty() && !self.guard.consensus.read(was_withdrawn) {
-            return Err(ApiError::invalid(FIELD, "signed no old authority"));
+            return Err(ApiError::invalid(FIELD, "did not sign any old authority"));
         }
         for old in below {
             let proposer = permit.proposer();

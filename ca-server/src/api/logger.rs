@@ -25,7 +25,9 @@ const LEVELS: [(LogLevel, LevelFilter, &str); 5] = [
 pub struct LoggerService(pub RequestGuard);
 
 fn process_log() -> Result<&'static LogControl, ApiError> {
-    LogControl::global().ok_or(ApiError::NotReady("this process writes no log of its own"))
+    LogControl::global().ok_or(ApiError::NotReady(
+        "logging is not configured in this process",
+    ))
 }
 
 fn to_wire(level: LevelFilter) -> i32 {
@@ -48,7 +50,7 @@ fn filter_for(level: i32) -> Result<&'static str, ApiError> {
         Err(_) => LogLevel::Unspecified,
     };
     let known = LEVELS.iter().find(|(wire, ..)| *wire == wanted);
-    let known = known.ok_or_else(|| ApiError::invalid("new_level", "is not a level"));
+    let known = known.ok_or_else(|| ApiError::invalid("new_level", "is not a log level"));
     known.map(|(.., filter)| *filter)
 }
 
@@ -70,10 +72,7 @@ impl wire::logger_server::Logger for LoggerService {
         let log = process_log()?;
         let changed = log.set_filter(filter);
         changed.map_err(|error| ApiError::Internal(error.to_string()))?;
-        tracing::info!(
-            level = filter,
-            "an operator has changed the level of the log"
-        );
+        tracing::info!(level = filter, "an operator changed the log level");
         Ok(describe(log))
     }
 

@@ -152,7 +152,10 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let request = request.get_ref();
         if !request.agent_csr.is_empty() {
             if !request.items.is_empty() {
-                Err(ApiError::invalid("items", "cannot come with agent_csr"))?;
+                Err(ApiError::invalid(
+                    "items",
+                    "cannot be combined with agent_csr",
+                ))?;
             }
             let agent = permit.agent().ok_or_else(missing_agent_error)?;
             self.check_may_renew_without_attesting(&agent.id)?;
@@ -239,7 +242,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         let proof = self.published_log.prove_leaf(position.leaf_index).await;
         let proof = proof.map_err(|error| match error {
             TileError::NotCheckpointed { .. } | TileError::NotRecorded => {
-                ApiError::NotReady("no checkpoint covers this leaf yet")
+                ApiError::NotReady("no checkpoint covers this audit event yet")
             }
             error => ApiError::Internal(error.to_string()),
         })?;

@@ -116,7 +116,7 @@ impl wire::nodes_server::Nodes for NodesService {
 
 fn parse_hash(bytes: &[u8]) -> Result<[u8; 32], ApiError> {
     let hash = bytes.try_into();
-    hash.map_err(|_| ApiError::invalid("ek_sha256", "must have 32 bytes"))
+    hash.map_err(|_| ApiError::invalid("ek_sha256", "must be 32 bytes"))
 }
 
 fn describe(state: &State, stored: &wire::StoredTpmEnrolment) -> wire::TpmEnrolmentInfo {

@@ -73,7 +73,7 @@ impl wire::secrets_server::Secrets for SecretsService {
         if asked.value.is_none() && asked.owner.is_none() && asked.rotate_every_seconds.is_none() {
             Err(ApiError::invalid(
                 "value",
-                "is missing, and nothing else is changed",
+                "is missing, and no other field is set",
             ))?;
         }
         self.update(&permit.proposer(), &name, &asked).await?;
@@ -290,7 +290,7 @@ impl SecretsService {
                 agent.and_then(|agent| state.find_entry_with_secret(name, &agent, entry_ids, now));
             let entry = entry.ok_or_else(|| ApiError::Refused {
                 kind: Refusal::NotAuthorized,
-                detail: format!("no entry of this workload has a secret {name}"),
+                detail: format!("no entry of this workload has access to the secret {name}"),
             })?;
             let found = SealedValue::find(state, &self.vault, name, entry.to_string())?;
             check_accepted(&state.precheck_command(&proposer.actor, &found.command(), now))?;

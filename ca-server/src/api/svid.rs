@@ -42,7 +42,7 @@ impl wire::svid_server::Svid for SvidService {
         let names = csr.requested_names().clone();
         // As in SPIRE, the administrator specifies the identity in the CSR.
         let [id] = names.uris.as_slice() else {
-            return Err(ApiError::invalid("csr", "must name exactly one URI").into());
+            return Err(ApiError::invalid("csr", "must contain exactly one URI").into());
         };
         let id = SpiffeId::parse(id).map_err(|error| ApiError::invalid("csr", error))?;
         let spiffe_id = self.mintable(id)?;
@@ -165,7 +165,7 @@ impl wire::svid_server::Svid for SvidService {
     ) -> Result<Response<wire::NewDownstreamX509caResponse>, Status> {
         let (method, alternative) = (
             "NewDownstreamX509CA",
-            "this server has no downstream clusters",
+            "downstream clusters are not supported",
         );
         Err(ApiError::NotOffered {
             method,
@@ -195,13 +195,13 @@ impl SvidService {
         self.guard.consensus.read(|state| {
             let domain = state
                 .trust_domain()
-                .ok_or(ApiError::NotReady("no cluster yet"))?;
+                .ok_or(ApiError::NotReady("the cluster is not initialized"))?;
             if !id.is_member_of(domain) {
                 let problem = format!("is {id}, which is not in trust domain {domain}");
                 return Err(ApiError::invalid("id", problem));
             }
             if !id.has_path() || id.is_reserved() || state.is_reserved_for_operators(&id) {
-                let problem = format!("is {id}, which is not a workload's");
+                let problem = format!("is {id}, which is not a workload ID");
                 return Err(ApiError::invalid("id", problem));
             }
             Ok(id)

@@ -202,7 +202,7 @@ impl TrustDomainService {
         let bundle = bundle
             .map_err(|error| ApiError::Convert(error.with_parent_field("trust_domain_bundle")))?;
         if let Some(other) = bundle.as_ref().filter(|one| one.trust_domain != domain) {
-            let problem = format!("is of {}, not of {domain}", other.trust_domain);
+            let problem = format!("belongs to {}, not to {domain}", other.trust_domain);
             return Err(ApiError::invalid("trust_domain_bundle", problem));
         }
         let wanted = PutFederation {

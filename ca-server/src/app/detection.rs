@@ -17,7 +17,7 @@ use super::components::Components;
 pub fn start_detection(server: &Components, folder: Option<&Path>, tasks: &Tasks) {
     let (rules, mut problems) = read_rules(&*server.host.disk, folder);
     for problem in &problems {
-        tracing::error!(problem, "detection rules of the site are not used");
+        tracing::error!(problem, "cannot load the custom detection rules");
     }
     for warning in rules.iter().flat_map(|rule| &rule.warnings) {
         tracing::warn!(warning, "part of a detection rule can never match");

@@ -24,12 +24,12 @@ use crate::config::LoadError;
 /// A failure to start the server.
 #[derive(Debug, Error)]
 pub enum StartError {
-    #[error("{}: the configuration cannot be used", code::CONFIG_INVALID)]
+    #[error("{}: invalid configuration", code::CONFIG_INVALID)]
     Config(#[from] LoadError),
     /// The logging configuration is invalid.
     #[error("{code}: {0}", code = code::CONFIG_INVALID)]
     Logging(LoggingError),
-    #[error("{code}: directory {} cannot be used", path.display(), code = directory_code(source))]
+    #[error("{code}: cannot use directory {}", path.display(), code = directory_code(source))]
     Directory { path: PathBuf, source: io::Error },
     #[error(
         "{}: data directory {} is in use by another server", code::DATA_DIR_LOCKED, path.display()
@@ -37,8 +37,8 @@ pub enum StartError {
     DataDirLocked { path: PathBuf },
     /// The data directory belongs to another trust domain or cluster.
     #[error(
-        "{}: data directory {} belongs to {found}, and the configuration says {expected}; nothing \
-         was changed", code::DATA_DIR_FOREIGN, path.display()
+        "{}: data directory {} belongs to {found}, but the configuration specifies {expected}; nothing was \
+         changed", code::DATA_DIR_FOREIGN, path.display()
     )]
     TrustDomainMismatch {
         path: PathBuf,
@@ -47,8 +47,7 @@ pub enum StartError {
         expected: String,
     },
     #[error(
-        "{}: the keys in {} are another server's: data directory {} belongs to {owner}; nothing was \
-         changed", code::DATA_DIR_FOREIGN, keys_dir.display(), data_dir.display()
+        "{}: the keys in {} belong to another server: data directory {} belongs to {owner}; nothing was changed", code::DATA_DIR_FOREIGN, keys_dir.display(), data_dir.display()
     )]
     KeysOfAnotherServer {
         keys_dir: PathBuf,
@@ -57,7 +56,7 @@ pub enum StartError {
         owner: String,
     },
     /// A file of this server's own cannot be read or written.
-    #[error("{}: {} cannot be used: {problem}", code::VAULT_UNUSABLE, path.display())]
+    #[error("{}: cannot use {}: {problem}", code::VAULT_UNUSABLE, path.display())]
     File { path: PathBuf, problem: String },
     #[error("{}: cannot listen on {address}", code::CANNOT_LISTEN)]
     Listen {
@@ -65,18 +64,18 @@ pub enum StartError {
         address: String,
         source: io::Error,
     },
-    #[error("{code}: the vault cannot be opened", code = vault_code(.0))]
+    #[error("{code}: cannot open the vault", code = vault_code(.0))]
     Vault(#[from] OpenVaultError),
-    #[error("{code}: the replicated log cannot be opened", code = open_code(.0))]
+    #[error("{code}: cannot open the replicated log", code = open_code(.0))]
     Consensus(#[from] OpenError),
     /// A store other than the log cannot be opened.
-    #[error("{code}: a store cannot be opened", code = store_code(.0))]
+    #[error("{code}: cannot open a store", code = store_code(.0))]
     Store(#[from] StoreError),
-    #[error("{code}: the cluster could not be made: {0}", code = code::INIT_FAILED)]
+    #[error("{code}: cannot create the cluster: {0}", code = code::INIT_FAILED)]
     Init(String),
-    #[error("{}: the cluster could not be joined", code::JOIN_FAILED)]
+    #[error("{}: cannot join the cluster", code::JOIN_FAILED)]
     Join(#[from] JoinError),
-    #[error("{code}: the cluster's answer cannot be used: {0}", code = code::JOIN_FAILED)]
+    #[error("{code}: the cluster returned an invalid response: {0}", code = code::JOIN_FAILED)]
     InvalidJoinResponse(String),
     /// The server's cluster cannot be determined from Kubernetes.
     #[error("{code}: {0}", code = code::JOIN_FAILED)]
@@ -212,10 +211,10 @@ fn exit_code(code: Code) -> u8 {
 pub enum RunError {
     #[error(transparent)]
     Start(#[from] StartError),
-    #[error("{}: this server can no longer take part in the cluster", fault_code(.0))]
+    #[error("{}: this server can no longer participate in the cluster", fault_code(.0))]
     Consensus(#[source] RaftFault),
     /// A KEK was provided after startup, but it is the wrong one.
-    #[error("{}: the vault cannot be opened", code::WRONG_KEK)]
+    #[error("{}: cannot open the vault", code::WRONG_KEK)]
     Kek(#[source] KekError),
     #[error("{}: task {name} failed: {message}", code::TASK_FAILED)]
     Task {

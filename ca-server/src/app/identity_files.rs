@@ -343,8 +343,8 @@ impl IdentityFiles {
         };
         for path in [self.keys.join(PEER_KEY_FILE), self.vault_file()] {
             if read_optional(&*self.disk, &path)?.is_none() {
-                let problem = "it is missing, although this server is a member; restore it, or \
-                               remove the server from the cluster and join it anew";
+                let problem = "it is missing, although this server is a member; restore it, or remove the server \
+                     from the cluster and join it again";
                 return Err(damaged(&path, problem));
             }
         }
@@ -379,13 +379,13 @@ impl IdentityFiles {
                 return Err(damaged(&path, &problem));
             }
             return PeerKey::new(SecretBytes::from(pkcs8))
-                .ok_or_else(|| damaged(&path, "it is no P-256 key"));
+                .ok_or_else(|| damaged(&path, "it is not a P-256 key"));
         }
         let make = || {
             let key = SigningKey::generate(KeyAlgorithm::EcP256).ok()?;
             PeerKey::new(SecretBytes::from(key.to_pkcs8().ok()?))
         };
-        let key = make().ok_or_else(|| damaged(&path, "a key cannot be made"))?;
+        let key = make().ok_or_else(|| damaged(&path, "cannot generate a key"))?;
         self.disk
             .write_atomic(&path, key.pkcs8.expose(), MODE_SECRET)
             .map_err(|source| StartError::Directory {
@@ -400,10 +400,10 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<IdentityFile, StartError> {
     let file: IdentityFile =
         serde_json::from_slice(bytes).map_err(|error| damaged(path, &error.to_string()))?;
     if file.format != FORMAT {
-        return Err(damaged(path, "it is of a newer format"));
+        return Err(damaged(path, "it has a newer format"));
     }
     if file.computed_checksum().as_ref() != Some(&file.checksum) {
-        return Err(damaged(path, "its checksum does not fit"));
+        return Err(damaged(path, "its checksum does not match"));
     }
     Ok(file)
 }

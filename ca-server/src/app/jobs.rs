@@ -46,15 +46,15 @@ pub async fn unseal_when_kek_appears(
         return;
     }
     tracing::warn!(
-        "this server is sealed: its key-encryption key is absent; it replicates and does not issue. Put the key where \
-         `kek` in its configuration says; no restart is needed unless systemd hands the key over"
+        "this server is sealed: its key-encryption key is missing, so it replicates but does not issue. Provide \
+         the key at the location that `kek` configures; a restart is needed only for a systemd credential"
     );
     let mut schedule = schedule(stop, CHECK_INTERVAL);
     while schedule.next().await {
         match seal.try_unseal(disk.as_ref()) {
             Ok(false) => {}
             Ok(true) => {
-                tracing::info!("the key-encryption key is there: this server is unsealed");
+                tracing::info!("the key-encryption key is available: this server is unsealed");
                 rotation.run_now();
                 return;
             }
@@ -65,7 +65,7 @@ pub async fn unseal_when_kek_appears(
                 return;
             }
             Err(error) => {
-                tracing::warn!(error = %describe_with_causes(&error), "the KEK cannot be used yet")
+                tracing::warn!(error = %describe_with_causes(&error), "cannot use the KEK yet")
             }
         }
     }
@@ -137,8 +137,8 @@ pub async fn log_config_drift(consensus: Consensus, config: Arc<Config>, stop: C
             tracing::warn!(
                 settings,
                 command,
-                "the cluster's settings are not those of this server's file, and stay as they are; if the file is \
-                 right, run the command"
+                "the cluster's settings differ from this server's configuration file, and were not changed; to \
+                 apply the file, run the command"
             );
         }
         return;
@@ -179,9 +179,9 @@ pub(super) async fn propose_as_server(
         Ok(proposed) => tracing::warn!(
             what = description,
             detail = proposed.result.detail,
-            "was not changed"
+            "the change was rejected"
         ),
-        Err(error) => tracing::debug!(what = description, %error, "is not changed yet"),
+        Err(error) => tracing::debug!(what = description, %error, "cannot apply the change yet"),
     }
 }
 
@@ -220,7 +220,7 @@ pub async fn watch_quorum(
         metrics.set_quorum_reachable(!lost);
         match (was_lost, lost) {
             (false, true) => tracing::warn!(
-                "no quorum answers, so this server is not ready: most servers are stopped, unreachable or too slow, or \
+                "no quorum, so this server is not ready: most servers are stopped, unreachable or too slow, or \
                  this one is catching up; `mintmark cluster status` shows which of them respond"
             ),
             (true, false) => tracing::info!("a quorum answers"),
@@ -276,7 +276,7 @@ pub async fn watch_clock(
             let seconds = ahead.as_secs();
             tracing::error!(
                 seconds,
-                "the cluster's time is ahead of the clocks: nothing is issued until they have caught up"
+                "the cluster's time is ahead of the system clocks: issuance is paused until they catch up"
             );
         }
     }
@@ -311,11 +311,12 @@ pub async fn watch_issuance_hold(
         if let Some(held) = held.filter(|_| !was_held) {
             tracing::error!(
                 agent = held.agent_id,
-                "an agent has an SVID that the servers do not remember, so nothing is issued; if an older copy of \
-                 their data was restored on purpose, run `mintmark cluster confirm-restore --audit FILE`"
+                "an agent has an SVID that the servers have no record of, so issuance is paused; if an older \
+                 copy of their data was restored intentionally, run `mintmark cluster confirm-restore --audit \
+                 FILE`"
             );
         } else if was_held && gate.is_none() {
-            tracing::info!("the restore is confirmed: this server issues again");
+            tracing::info!("the restore is confirmed: issuance has resumed");
         }
     }
 }

@@ -115,7 +115,7 @@ pub async fn keep_own_svid_fresh(
                 }
             }
             Err(error) => {
-                tracing::debug!(%error, "the server's own SVID is not renewed yet");
+                tracing::debug!(%error, "cannot renew the server's own SVID yet");
                 let draw = draw_u64(host.entropy.as_ref());
                 schedule.delay_next_run(backoff.next_delay(draw));
             }
@@ -124,7 +124,7 @@ pub async fn keep_own_svid_fresh(
 }
 
 async fn renew(issuer: &SvidIssuer, dns_names: &[String]) -> Result<(X509Svid, String), String> {
-    let key = PeerKey::generate().ok_or("a key cannot be made")?;
+    let key = PeerKey::generate().ok_or("cannot generate a key")?;
     let (private, csr) = key.into_parts();
     let issued = issuer
         .issue_server_svid(csr, dns_names)

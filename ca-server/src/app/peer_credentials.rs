@@ -75,7 +75,7 @@ pub async fn update_peer_credentials(
             continue;
         };
         if let Err(error) = install(&host, &identity_files, &peers, wanted).await {
-            tracing::error!(%error, "this server cannot change over to the next trust-domain key");
+            tracing::error!(%error, "this server cannot switch to the next trust-domain key");
             continue;
         }
         if let Some(switched) = phase {
@@ -103,7 +103,7 @@ async fn install(
     peers
         .update_certificates(wanted)
         .map_err(StartError::Init)?;
-    tracing::info!("this server follows the replacement of the trust-domain key");
+    tracing::info!("this server is switching to the new trust-domain key");
     Ok(())
 }
 

@@ -231,7 +231,7 @@ impl PeerAuth for PeerTls {
                 is_member
             }
             Err(error) => {
-                tracing::debug!(node, %error, "a peer's certificate is refused");
+                tracing::debug!(node, %error, "rejected a peer certificate");
                 false
             }
         }
@@ -260,7 +260,7 @@ impl PeerAuth for PeerTls {
             Ok(config) => Arc::new(config),
             Err(error) => {
                 // Refuse to connect rather than fall back to plaintext.
-                tracing::error!(%error, "TLS between servers cannot be set up");
+                tracing::error!(%error, "cannot set up TLS between servers");
                 Arc::clone(&self.0.refusing)
             }
         };

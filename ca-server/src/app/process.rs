@@ -65,7 +65,7 @@ impl From<ProcessError> for StartError {
         match error {
             ProcessError::Logging(error) => Self::Logging(error),
             ProcessError::Signals(error) => {
-                Self::Internal(format!("signals cannot be handled: {error}"))
+                Self::Internal(format!("cannot install signal handlers: {error}"))
             }
         }
     }

@@ -80,7 +80,7 @@ pub async fn discover_join_config(
                 }));
             }
             Ok(None) if number == 0 => return Ok(None),
-            Ok(None) => format!("{set}-0 has not created the cluster yet: look at its log"),
+            Ok(None) => format!("{set}-0 has not created the cluster yet: check its log"),
             Err(error) => describe_with_causes(&error),
         };
         if began.elapsed() > FIND_CLUSTER_TIMEOUT {
@@ -110,7 +110,7 @@ async fn read_cluster_key(
     let pin = <[u8; 32] as hex::FromHex>::from_hex(&text).ok();
     let damaged = || {
         KubernetesError::UnexpectedResponse(format!(
-            "{TRUST_DOMAIN_KEY_FIELD} in {name} is no hash of a key"
+            "{TRUST_DOMAIN_KEY_FIELD} in {name} is not a key hash"
         ))
     };
     pin.map(Some).ok_or_else(damaged)
@@ -160,20 +160,20 @@ impl ServerPod {
                 let error = describe_with_causes(&error);
                 tracing::debug!(
                     error,
-                    "Kubernetes does not say whether this server is to leave"
+                    "cannot determine from Kubernetes whether this server is being scaled down"
                 );
                 return false;
             }
         }
         tracing::info!(
-            "there are to be fewer servers: this one waits until the cluster has removed it"
+            "the StatefulSet was scaled down: waiting for the cluster to remove this server"
         );
         let leaving = wait_until_server_removed(consensus, consensus.node_id());
         let has_left = tokio::time::timeout(LEAVE_TIMEOUT, leaving).await.is_ok();
         if !has_left {
             tracing::warn!(
-                "the cluster has not removed this server, which ends now; `mintmark cluster status` shows whether the \
-                 others can go on"
+                "this server is stopping, but the cluster has not removed it; `mintmark cluster status` shows \
+                 whether the others have a quorum"
             );
         }
         has_left
@@ -193,8 +193,8 @@ impl ServerPod {
             return true;
         }
         tracing::error!(
-            "this server keeps its data: others refuse it, but none confirms that it was removed; if the cluster was restored \
-             and nobody needs this data any more, delete the volume of its pod"
+            "this server keeps its data: its peers reject it, but none confirms that it was removed; if the \
+             cluster was restored and this data is no longer needed, delete the volume of its pod"
         );
         false
     }
@@ -230,7 +230,8 @@ impl ServerPod {
             ),
             Err(error) => tracing::error!(
                 %error,
-                "the data of this server, which was removed from the cluster, cannot be deleted: delete the volume of its pod"
+                "this server was removed from the cluster, but cannot delete its data: delete the volume of its \
+                 pod"
             ),
         }
     }

@@ -143,7 +143,7 @@ impl ServerStartup {
             }
             tracing::info!(
                 reason = describe_with_causes(&refused),
-                "the cluster is asked again"
+                "retrying the request to join the cluster"
             );
             tokio::time::sleep(JOIN_PAUSE).await;
         }
@@ -217,7 +217,8 @@ impl ServerStartup {
                 return Ok(());
             }
             // A previous start was interrupted. The log shows how far it got.
-            let interrupted = |_| StartError::Init("the log of a first start is stuck".to_owned());
+            let interrupted =
+                |_| StartError::Init("initialization of the Raft log has stalled".to_owned());
             consensus.read_index().await.map_err(interrupted)?;
             if let Some((key, own)) = consensus.read(founded) {
                 return self.founded(cluster_id, &key, &own);
@@ -248,7 +249,7 @@ impl ServerStartup {
         // Boxed because it runs once and would enlarge every enclosing future.
         Box::pin(foundation.propose(consensus)).await?;
         self.founded(cluster_id, &key, &own)?;
-        tracing::info!(trust_domain = %self.config.trust_domain, "cluster made");
+        tracing::info!(trust_domain = %self.config.trust_domain, "cluster created");
         Ok(())
     }
 
@@ -282,7 +283,7 @@ impl ServerStartup {
     }
 
     fn bad_identity(&self, what: &str) -> StartError {
-        let problem = format!("{what} cannot be used");
+        let problem = format!("cannot use {what}");
         StartError::File {
             path: self.identity_files.data_dir().join("server.json"),
             problem,

@@ -116,7 +116,7 @@ async fn settled_server_identity(guard: &RequestGuard) -> Result<(SpiffeId, Vec<
 }
 
 fn server_identity(state: &State) -> Result<(SpiffeId, Vec<u8>), ApiError> {
-    let missing = || ApiError::NotReady("no cluster yet");
+    let missing = || ApiError::NotReady("the cluster is not initialized");
     let domain = state.trust_domain().ok_or_else(missing)?;
     let key = state.trust_domain_key().ok_or_else(missing)?;
     let authority = CaCertificate::parse(&key.certificate)
@@ -135,10 +135,13 @@ impl JoinCandidate {
     fn check(request: wire::JoinRequest) -> Result<Self, ApiError> {
         // Validate before proposing, because the log keeps even rejected commands.
         if !is_valid_name_or_address(&request.name) {
-            return Err(ApiError::invalid("name", "is too long or not text"));
+            return Err(ApiError::invalid(
+                "name",
+                "is too long or contains invalid characters",
+            ));
         }
         if request.incarnation.len() != INCARNATION_LENGTH {
-            return Err(ApiError::invalid("incarnation", "does not have 16 bytes"));
+            return Err(ApiError::invalid("incarnation", "must be 16 bytes"));
         }
         let address = |field, text: &str| {
             Address::parse(text)
@@ -180,8 +183,8 @@ pub async fn admit_server(
     let format = guard.consensus.read(State::format_version);
     if request.format.max(FORMAT_FIRST) < format {
         let detail = format!(
-            "the cluster has format {format}, which this server's build does not know: install the \
-             version that the other servers run"
+            "the cluster has format {format}, which this server's version does not support: install the version \
+             that the other servers run"
         );
         return Err(ApiError::Refused {
             kind: Refusal::Conflict,
@@ -196,7 +199,7 @@ pub async fn admit_server(
     let own = guard.consensus.node_id();
     // Fails before anything changes: a server that cannot hand out the keys must not use up the token.
     keys.check().map_err(|error| match error {
-        KeyringError::NotInitialized => ApiError::NotReady("no cluster yet"),
+        KeyringError::NotInitialized => ApiError::NotReady("the cluster is not initialized"),
         error => error.into(),
     })?;
     let admitted = match is_pod_token {
@@ -262,7 +265,7 @@ async fn admit_pod(
         detail,
     };
     let pods = pods.ok_or_else(|| {
-        refused("this server's configuration names no StatefulSet, so it admits no pods".to_owned())
+        refused("this server does not admit pods, because no StatefulSet is configured".to_owned())
     })?;
     guard.check_cluster_format(FORMAT_RELEASE_0_3)?;
     if guard
@@ -270,8 +273,8 @@ async fn admit_pod(
         .read(|state| state.approval_rule().is_some())
     {
         return Err(refused(
-            "others approve new servers here, so a pod needs a token: run `mintmark token server`, and name it in \
-             `join.token_file`".to_owned(),
+            "new servers require approval in this cluster, so a pod needs a token: run `mintmark token server`, \
+             and set `join.token_file`".to_owned(),
         ));
     }
     let pod = pods.verify(token).await?;
@@ -306,7 +309,9 @@ async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<()
     let reachable = consensus.reachable_members();
     let mut named = named.iter();
     match named.any(|id| !silent.contains(id) || reachable.contains(id)) {
-        true => Err(ApiError::NotReady("the server of this name still runs")),
+        true => Err(ApiError::NotReady(
+            "a server with this name is still running",
+        )),
         false => Ok(()),
     }
 }

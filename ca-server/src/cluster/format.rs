@@ -49,9 +49,9 @@ pub fn start_format_upgrade_job(consensus: Consensus, tasks: &Tasks) {
             match consensus.propose(body, actor, None).await {
                 Ok(_) => tracing::info!(
                     format,
-                    "every server is upgraded: the cluster's format rises"
+                    "all servers are upgraded: raising the cluster's format"
                 ),
-                Err(error) => tracing::debug!(%error, "the format is not raised yet"),
+                Err(error) => tracing::debug!(%error, "cannot raise the format yet"),
             }
         }
     });
@@ -85,7 +85,7 @@ pub async fn upgrade_format_now(guard: &RequestGuard, proposer: Proposer) -> Res
         detail,
     };
     let Some(format) = common_format_version(&guard.consensus) else {
-        let detail = "not every server answers; see who is silent in `mintmark cluster status`";
+        let detail = "not all servers are reachable; see `mintmark cluster status`";
         return Err(refused(detail.to_owned()));
     };
     if format > now {
@@ -94,9 +94,8 @@ pub async fn upgrade_format_now(guard: &RequestGuard, proposer: Proposer) -> Res
         return Ok(format);
     }
     if format < FORMAT_NEWEST {
-        let detail = format!(
-            "a server runs a build that knows no format above {format}: upgrade it, then repeat this"
-        );
+        let detail =
+            format!("a server's version supports no format above {format}: upgrade it, then retry");
         return Err(refused(detail));
     }
     Ok(now)

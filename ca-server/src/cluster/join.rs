@@ -58,7 +58,7 @@ pub struct JoinTarget {
 #[non_exhaustive]
 pub enum JoinError {
     /// A request failed.
-    #[error("{address} does not answer {operation}: {}", .status.message())]
+    #[error("{operation} failed at {address}: {}", .status.message())]
     Request {
         address: String,
         /// The operation that failed.
@@ -66,20 +66,20 @@ pub enum JoinError {
         status: Box<tonic::Status>,
     },
     /// The TLS configuration could not be built.
-    #[error("TLS cannot be set up")]
+    #[error("cannot set up TLS")]
     Tls(#[from] TlsConfigError),
     /// The statement is not signed by the pinned key.
-    #[error("the statement of {address} cannot be trusted")]
+    #[error("cannot verify the statement of {address}")]
     Statement {
         address: String,
         #[source]
         cause: StatementError,
     },
     /// The offered membership does not match the pinned cluster or this server's key.
-    #[error("{address} does not admit this server: {reason}")]
+    #[error("{address} refused to admit this server: {reason}")]
     InvalidMembership { address: String, reason: String },
     /// The statement is validly signed, but does not match the request.
-    #[error("the statement of {address} cannot be trusted: {reason}")]
+    #[error("cannot verify the statement of {address}: {reason}")]
     UnexpectedStatement { address: String, reason: String },
 }
 
@@ -114,7 +114,7 @@ pub async fn request_admission(
     let mut client = ClusterClient::new(connection(host, target, tls));
     let csr = request.peer_csr.clone();
     let answer = client.join(request);
-    let answer = request_within(target, "the request to join", answer).await?;
+    let answer = request_within(target, "the join request", answer).await?;
     check_place(
         target,
         &believed.cluster_id,
@@ -140,16 +140,20 @@ fn check_place(
     let key = &answer.trust_domain_key_certificate;
     let shown = CaCertificate::parse(key).map_err(|e| refused(e.to_string()))?;
     if trust_domain_key_pin(&shown).map_err(|e| refused(e.to_string()))? != target.pin {
-        return Err(refused("its trust-domain key is not the pinned one".into()));
+        return Err(refused(
+            "its trust-domain key does not match the pin".into(),
+        ));
     }
     if answer.cluster_id != cluster_id {
-        return Err(refused("its cluster is not that of the statement".into()));
+        return Err(refused(
+            "its cluster ID differs from the statement's".into(),
+        ));
     }
     let given = [CertificateDer::from(answer.peer_certificate.as_slice())];
     let keys = std::slice::from_ref(key);
     let peer = verify_peer_certificate(&given, keys, now, Usage::Either).map_err(|e| {
         refused(format!(
-            "the peer certificate is not valid: {}",
+            "the peer certificate is invalid: {}",
             describe_with_causes(&e)
         ))
     })?;
@@ -159,11 +163,15 @@ fn check_place(
         node_id: answer.node_id,
     };
     if peer.name != name || answer.trust_domain != target.trust_domain.as_str() {
-        return Err(refused("the peer certificate names another place".into()));
+        return Err(refused(
+            "the peer certificate names a different member".into(),
+        ));
     }
     let own = VerifiedCsr::verify(peer_csr).map_err(|e| refused(e.to_string()))?;
     if peer.public_key_spki != own.public_key_spki() {
-        return Err(refused("the peer certificate is for another key".into()));
+        return Err(refused(
+            "the peer certificate is for a different key".into(),
+        ));
     }
     Ok(())
 }
@@ -208,12 +216,8 @@ async fn believed(host: &Host, target: &JoinTarget) -> Result<VerifiedStatement,
         nonce: nonce.to_vec(),
         ..GetStatementRequest::default()
     };
-    let answer = request_within(
-        target,
-        "the request for a statement",
-        client.get_statement(asked),
-    )
-    .await?;
+    let answer =
+        request_within(target, "the statement request", client.get_statement(asked)).await?;
     believe(target, &answer, &nonce, host.clock.now())
 }
 
@@ -240,13 +244,15 @@ fn believe(
         reason,
     };
     let statement = Statement::decode(answer.statement.as_slice())
-        .map_err(|e| refused(format!("it cannot be read: {e}")))?;
+        .map_err(|e| refused(format!("it cannot be parsed: {e}")))?;
     if statement.nonce != nonce {
-        return Err(refused("it answers another request".to_owned()));
+        return Err(refused(
+            "it is a response to a different request".to_owned(),
+        ));
     }
     if statement.trust_domain != target.trust_domain.as_str() {
         let reason = format!(
-            "it speaks for {}, not {}",
+            "it is for {}, not {}",
             statement.trust_domain, target.trust_domain
         );
         return Err(refused(reason));
@@ -254,12 +260,12 @@ fn believe(
     let made = Timestamp::from_unix_millis(statement.time_ms);
     if now.since(made).max(made.since(now)) > STATEMENT_AGE_MAX {
         return Err(refused(format!(
-            "it was made at {made}, and it is {now} here: set the clocks"
+            "it was signed at {made}, but the local time is {now}: synchronize the clocks"
         )));
     }
     let trust = ClusterAuthorities::from_document(&target.trust_domain, &statement.bundle_document);
     let (trust, _skipped) =
-        trust.map_err(|e| refused(format!("its bundle cannot be read: {e}")))?;
+        trust.map_err(|e| refused(format!("its bundle cannot be parsed: {e}")))?;
     Ok(VerifiedStatement {
         trust,
         cluster_id: statement.cluster_id,
@@ -282,7 +288,7 @@ async fn request_within<T>(
     operation: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, JoinError> {
-    let late = || Err(tonic::Status::deadline_exceeded("no answer in time"));
+    let late = || Err(tonic::Status::deadline_exceeded("the request timed out"));
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, call)
         .await
         .unwrap_or_else(|_| late());

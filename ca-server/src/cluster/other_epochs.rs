@@ -82,8 +82,8 @@ fn warn_of_other_part(part: &OtherPart, own: u64) {
             address,
             epoch,
             own,
-            "the cluster goes on without this server, in a newer epoch, so there are two clusters with the same identities: \
-             stop this server; `mintmark doctor` says how it joins the other one"
+            "the cluster has continued without this server in a newer epoch, so there are two clusters with the \
+             same identities: stop this server; `mintmark doctor` explains how to rejoin it"
         );
     } else {
         tracing::error!(
@@ -91,8 +91,8 @@ fn warn_of_other_part(part: &OtherPart, own: u64) {
             address,
             epoch,
             own,
-            "a server runs that this cluster went on without, so there are two clusters with the same identities: stop \
-             that one; `mintmark doctor` says how it joins this cluster"
+            "a server from an earlier epoch is still running, so there are two clusters with the same \
+             identities: stop that server; `mintmark doctor` explains how to rejoin it"
         );
     }
 }

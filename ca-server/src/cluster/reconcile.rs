@@ -165,7 +165,7 @@ async fn take_step(consensus: &Consensus, stuck: &BTreeSet<u64>) -> Option<Membe
             None
         }
         Err(error) => {
-            tracing::debug!(?step, %error, "membership not changed yet");
+            tracing::debug!(?step, %error, "cannot change the membership yet");
             Some(step)
         }
     }
@@ -200,7 +200,7 @@ async fn forget(consensus: &Consensus, node_id: u64) -> Option<MembershipStep> {
             None
         }
         Err(error) => {
-            tracing::debug!(node_id, %error, "a server that left is not forgotten yet");
+            tracing::debug!(node_id, %error, "cannot delete the record of a removed server yet");
             Some(MembershipStep::DeleteServerRecord(node_id))
         }
     }

@@ -41,7 +41,7 @@ pub async fn remove_server(
     if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
         return Err(ApiError::Refused {
             kind: Refusal::Conflict,
-            detail: "none of the remaining servers has a vote".to_owned(),
+            detail: "none of the remaining servers is a voter".to_owned(),
         });
     }
     check_quorum(guard, request).await?;

@@ -221,7 +221,7 @@ pub async fn update_settings(
     let read = guard.consensus.read_index().await;
     read.map_err(|_| ApiError::StaleState)?;
     let before = guard.consensus.read(|state| state.settings().cloned());
-    let before = before.ok_or(ApiError::NotReady("no cluster yet"))?;
+    let before = before.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
     let after = settings_update
         .applied_to(&before)
         .map_err(|error| ApiError::Refused {

@@ -70,7 +70,7 @@ impl ServerPodReconciler {
             if problem != last_problem && !problem.is_empty() {
                 tracing::warn!(
                     problem,
-                    "the servers are not yet those that the StatefulSet has"
+                    "the cluster's members do not match the StatefulSet yet"
                 );
             }
             last_problem = problem;
@@ -111,16 +111,13 @@ impl ServerPodReconciler {
         };
         let removed = remove_server(&self.guard, proposer, &asked, None).await;
         removed.map_err(|error| {
-            format!(
-                "{name} cannot be removed yet: {}",
-                describe_with_causes(&error)
-            )
+            format!("cannot remove {name} yet: {}", describe_with_causes(&error))
         })?;
         tracing::info!(
             name,
             node_id,
             replicas,
-            "a server was removed, because its pod is gone or is to go"
+            "removed a server, because its pod was replaced or scaled down"
         );
         Ok(())
     }

@@ -319,7 +319,7 @@ impl RawConfig {
         if !self.data_dir.as_os_str().is_empty() && keys_dir.starts_with(&self.data_dir) {
             faults.add(
                 "keys_dir",
-                "lies inside data_dir, so a copy of the data would hold its keys",
+                "is inside data_dir, so a copy of the data would contain its keys",
             );
         }
         keys_dir
@@ -404,7 +404,7 @@ impl RawConfig {
             other => {
                 faults.add(
                     "settings.pq",
-                    format!("is {other:?}, but is one of off, hybrid"),
+                    format!("is {other:?}, but must be off or hybrid"),
                 );
                 None
             }
@@ -433,7 +433,7 @@ impl RawConfig {
         let entries = self.raft.snapshot_entries;
         let entries = entries.unwrap_or(DEFAULT_SNAPSHOT_ENTRIES);
         if entries < SNAPSHOT_ENTRIES_MIN {
-            let problem = format!("is {entries}, but at least {SNAPSHOT_ENTRIES_MIN}");
+            let problem = format!("is {entries}, but must be at least {SNAPSHOT_ENTRIES_MIN}");
             faults.add("raft.snapshot_entries", problem);
         }
         entries
@@ -446,7 +446,7 @@ impl RawConfig {
             Some(other) => {
                 faults.add(
                     "log.format",
-                    format!("is {other:?}, but is one of text, json"),
+                    format!("is {other:?}, but must be text or json"),
                 );
                 None
             }
@@ -465,7 +465,7 @@ fn is_valid_name(name: &str) -> bool {
 /// Fails if it is empty, too long, or contains control characters.
 pub fn check_issuer(issuer: &str) -> Result<(), String> {
     if issuer.is_empty() || issuer.len() > ISSUER_MAX || issuer.contains(char::is_control) {
-        return Err(format!("is not a text of 1 to {ISSUER_MAX} bytes"));
+        return Err(format!("must be printable text of 1 to {ISSUER_MAX} bytes"));
     }
     Ok(())
 }
@@ -503,7 +503,7 @@ fn check_backup(raw: &RawBackup, faults: &mut ConfigFaultCollector) -> Option<Ba
     };
     if every < BACKUP_EVERY_MIN {
         let least = BACKUP_EVERY_MIN.as_secs();
-        faults.add("backup.every", format!("is less than {least} s"));
+        faults.add("backup.every", format!("must be at least {least} s"));
     }
     let keep = raw.keep.unwrap_or(BACKUPS_KEPT);
     if keep == 0 {
@@ -511,7 +511,7 @@ fn check_backup(raw: &RawBackup, faults: &mut ConfigFaultCollector) -> Option<Ba
     }
     if raw.recipients.is_empty() || raw.recipients.len() > BACKUP_RECIPIENTS_MAX {
         let problem = format!(
-            "names no key, or more than {BACKUP_RECIPIENTS_MAX}; `mintmark backup keygen FILE` makes one"
+            "must list 1 to {BACKUP_RECIPIENTS_MAX} keys; `mintmark backup keygen FILE` generates one"
         );
         faults.add("backup.recipients", problem);
     }
@@ -535,7 +535,7 @@ fn check_join(join: &RawJoin, faults: &mut ConfigFaultCollector) -> Option<JoinC
         ))),
         (None, Some(path)) => Some(JoinSecret::File(path.clone())),
         _ => {
-            faults.add("join", "needs one of token, token_file");
+            faults.add("join", "requires either token or token_file");
             None
         }
     };
@@ -565,7 +565,7 @@ fn check_kek(
     let credentials = credentials.unwrap_or_else(|| PathBuf::from("/run/credentials"));
     let credential = |name: &String, faults: &mut ConfigFaultCollector| {
         if name.is_empty() || name.contains('/') {
-            faults.add("kek", format!("{name:?} is not the name of a credential"));
+            faults.add("kek", format!("{name:?} is not a valid credential name"));
         }
         credentials.join(name)
     };
@@ -591,7 +591,7 @@ fn check_kek(
         ))));
     }
     if sources.len() > 1 {
-        faults.add("kek", "names more than one source");
+        faults.add("kek", "specifies more than one source");
     }
     sources
         .pop()

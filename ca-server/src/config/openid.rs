@@ -37,7 +37,8 @@ impl RawOpenId {
             }),
             (None, None) => None,
             _ => {
-                let problem = "needs both certificate and key, or neither if a proxy encrypts";
+                let problem =
+                    "requires both certificate and key, or neither if a proxy terminates TLS";
                 faults.add("openid", problem);
                 None
             }

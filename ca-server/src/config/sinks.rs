@@ -240,7 +240,7 @@ impl RawAudit {
             sinks.add(place, only, except, raw.hide_spiffe_ids, &OTLP, faults);
         }
         if sinks.found.len() > SINKS_MAX {
-            faults.add("audit", format!("names more than {SINKS_MAX} sinks"));
+            faults.add("audit", format!("lists more than {SINKS_MAX} sinks"));
         }
         sinks.found
     }
@@ -276,7 +276,7 @@ impl SinkConfigReader {
         let name = place.name();
         if !self.names.insert(name.clone()) {
             let name = name.split_once(':').map_or(&*name, |(_, name)| name);
-            faults.add(keys.place, format!("{name} is named twice"));
+            faults.add(keys.place, format!("{name} is listed twice"));
             return;
         }
         let actions = ActionFilter {
@@ -305,14 +305,14 @@ impl RawSinkSyslog {
     fn check(&self, faults: &mut ConfigFaultCollector) -> Option<SinkTarget> {
         if self.ca.as_os_str().is_empty() {
             let problem =
-                "is required: a PEM file with the authority of the receiver's certificate";
+                "is required: a PEM file with the CA that issued the receiver's certificate";
             faults.add("audit.syslog.ca", problem);
         }
         let presents_svid = match self.certificate.as_deref() {
             None | Some("svid") => true,
             Some("none") => false,
             Some(other) => {
-                let problem = format!("is {other:?}, but is one of svid, none");
+                let problem = format!("is {other:?}, but must be svid or none");
                 faults.add("audit.syslog.certificate", problem);
                 false
             }
@@ -323,7 +323,7 @@ impl RawSinkSyslog {
             .clone()
             .unwrap_or_else(|| address.host().to_owned());
         let Ok(name) = ServerName::try_from(name) else {
-            faults.add("audit.syslog.name", "cannot be a name in a certificate");
+            faults.add("audit.syslog.name", "is not a valid name for a certificate");
             return None;
         };
         Some(SinkTarget::Syslog {
@@ -341,7 +341,7 @@ impl RawSinkHttp {
             None | Some("json_lines") => BodyFormat::JsonLines,
             Some("json") => BodyFormat::Json,
             Some(other) => {
-                let problem = format!("is {other:?}, but is one of json_lines, json");
+                let problem = format!("is {other:?}, but must be json_lines or json");
                 faults.add("audit.http.format", problem);
                 BodyFormat::default()
             }
@@ -373,7 +373,7 @@ fn endpoint(
 ) -> Option<WebEndpoint> {
     let address: WebAddress = faults.ok_or_add(url_key, url.parse())?;
     if address.is_https() && ca.is_none() {
-        let problem = "is required: a PEM file with the authority of the receiver's certificate";
+        let problem = "is required: a PEM file with the CA that issued the receiver's certificate";
         faults.add(ca_key, problem);
     }
     Some(WebEndpoint {

@@ -31,14 +31,14 @@ use crate::request_limits::{
 /// A failed SVID request.
 #[derive(Debug, Error)]
 pub enum SvidRequestError {
-    #[error("too many requests; wait {} ms", .0.as_millis())]
+    #[error("too many requests; retry in {} ms", .0.as_millis())]
     RateLimited(Duration),
     #[error(transparent)]
     Overloaded(#[from] Overloaded),
     /// The batch exceeds [`SVID_BATCH_MAX`].
     #[error("the batch is larger than {SVID_BATCH_MAX}")]
     BatchTooLarge,
-    #[error("the certificate signing request is not acceptable")]
+    #[error("invalid certificate signing request")]
     Csr(#[from] CsrError),
     #[error("{field} {problem}")]
     Invalid {
@@ -46,7 +46,7 @@ pub enum SvidRequestError {
         problem: String,
     },
     /// Indicates a bug.
-    #[error("a permit for agents names no agent")]
+    #[error("the agent permit has no agent ID")]
     NoAgent,
     #[error(transparent)]
     Issue(#[from] IssueError),

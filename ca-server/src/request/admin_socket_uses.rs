@@ -64,7 +64,7 @@ async fn write(
         match consensus.propose(body, actor, None).await {
             Ok(_) => drop(written.insert(action, Instant::now())),
             Err(error) => {
-                tracing::warn!(%error, name, "a use of the private socket is not in the log")
+                tracing::warn!(%error, name, "cannot record a use of the admin socket in the audit log")
             }
         }
     }

@@ -237,9 +237,9 @@ fn without_generated_fields(entry: &Entry) -> Entry {
 pub fn describe_final_state(state: RequestState) -> &'static str {
     match state {
         RequestState::Denied => "was denied or withdrawn",
-        RequestState::Expired => "has expired, because too few people approved it in time",
+        RequestState::Expired => "has expired without enough approvals",
         RequestState::Void => {
-            "is void: what it was about has changed, or whoever asked or approved lost the right to"
+            "is void: its target has changed, or the requester or an approver has lost the required role"
         }
         _ => "has ended",
     }

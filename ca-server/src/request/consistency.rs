@@ -55,7 +55,7 @@ impl RequestGuard {
             }
             Consistency::Unknown => Err(ApiError::invalid(
                 CONSISTENCY_HEADER,
-                "is neither local nor linearizable",
+                "must be local or linearizable",
             )),
         }
     }

@@ -209,7 +209,7 @@ impl DenialRecorder {
                 source = caller.source(),
                 action,
                 reason,
-                "a caller without identity was refused"
+                "denied an unauthenticated caller"
             );
         }
         self.note(&DenialGroup {
@@ -288,7 +288,7 @@ impl DenialWriter {
         };
         let body = command::Body::RecordDenial(refusal);
         if let Err(error) = self.consensus.propose(body, actor, None).await {
-            tracing::warn!(%error, "a refusal is not in the log");
+            tracing::warn!(%error, "cannot record a denial in the audit log");
         }
     }
 }

@@ -45,7 +45,7 @@ use crate::request_limits::SVID_BATCH_MAX;
 pub enum ApiError {
     #[error(transparent)]
     Denied(#[from] AccessDenied),
-    #[error("too many requests; wait {} ms", .wait.as_millis())]
+    #[error("too many requests; retry in {} ms", .wait.as_millis())]
     RateLimited {
         /// Time until a retry can succeed.
         wait: Duration,
@@ -71,25 +71,25 @@ pub enum ApiError {
     NotFound { item_name: String },
     /// The entry was modified after the revision that the caller based its change on.
     #[error(
-        "entry {id} is at revision {revision}, and this change was made from revision {base_revision}"
+        "entry {id} is at revision {revision}, but this change is based on revision {base_revision}"
     )]
     EntryChanged {
         id: EntryId,
         revision: u64,
         base_revision: u64,
     },
-    #[error("{method} is not offered: {alternative}")]
+    #[error("{method} is not supported: {alternative}")]
     NotOffered {
         method: &'static str,
         /// The suggested replacement.
         alternative: &'static str,
     },
-    #[error("the certificate signing request is not acceptable: {0}")]
+    #[error("invalid certificate signing request: {0}")]
     Csr(#[source] CsrError),
     #[error(transparent)]
     Issue(IssueError),
     /// The command was not committed.
-    #[error("the cluster did not take the request: {0}")]
+    #[error("the cluster did not accept the request: {0}")]
     Propose(#[source] ProposeError),
     /// The replicated state refused the command.
     #[error("{detail}")]
@@ -113,7 +113,7 @@ pub enum ApiError {
     /// A third-party token cannot be exchanged.
     #[error(transparent)]
     ProgramToken(#[from] ProgramTokenError),
-    #[error("this agent renews by attesting again")]
+    #[error("this agent must re-attest to renew its SVID")]
     MustReattest,
     #[error("the nonce is unknown, used or expired")]
     InvalidResumeNonce,
@@ -123,17 +123,18 @@ pub enum ApiError {
     ServerBehind,
     /// Agents have seen a later state than this server has, which indicates a restore.
     #[error(
-        "agents remember a later state than this server has, so nothing is issued until an operator confirms the restore"
+        "agents have seen a newer state than this server has, so issuance is paused until an operator confirms \
+         the restore"
     )]
     IssuanceHeld,
-    #[error("no backup can be made: {0}")]
+    #[error("cannot create a backup: {0}")]
     Backup(String),
     /// The action requires approval.
     #[error(
-        "somebody else has to approve this before {until}: request {request}{}. An admin, or somebody with the role security, \
-         runs `mintmark request approve {request}`. Then repeat the call with the metadata \
-         mintmark-idempotency-key: {request}",
-        .due.map(|due| format!(", which nobody has stopped by {due}, is carried out then")).unwrap_or_default()
+        "approval by another operator is required before {until}: request {request}{}. An operator with the \
+         admin or security role must run `mintmark request approve {request}`. Then repeat the call with the \
+         metadata mintmark-idempotency-key: {request}",
+        .due.map(|due| format!(", which is executed at {due} unless it is denied")).unwrap_or_default()
     )]
     ApprovalNeeded {
         /// The id of the request.
@@ -143,11 +144,11 @@ pub enum ApiError {
         /// When the request is executed automatically.
         due: Option<Timestamp>,
     },
-    #[error("the policy of this cluster refuses it: {0}")]
+    #[error("denied by the cluster's policy: {0}")]
     PolicyDenied(String),
     /// The site's policy cannot be evaluated.
     #[error(
-        "the policy of this cluster has an error, so whatever it is asked about is refused: {0}"
+        "the cluster's policy failed to evaluate, so every action that it covers is denied: {0}"
     )]
     PolicyFailed(String),
     /// The approval request ended without being executed.
@@ -158,11 +159,12 @@ pub enum ApiError {
         outcome: &'static str,
     },
     /// The response could be stale.
-    #[error("this server has lost touch with the quorum")]
+    #[error("this server has lost contact with the quorum")]
     StaleState,
     /// There is no quorum for a change that must not be applied later.
     #[error(
-        "this needs most of the servers, and these do not answer: {unreachable_servers}. Nothing was changed, and nothing will be later"
+        "the operation requires a quorum, but these servers are unreachable: {unreachable_servers}. Nothing was \
+         changed, and the change will not be applied later"
     )]
     NoQuorum {
         /// Names of the unreachable servers.
@@ -170,7 +172,8 @@ pub enum ApiError {
     },
     /// The cluster would lose its quorum.
     #[error(
-        "the cluster would stop without this server, because these do not answer: {unreachable_servers}"
+        "the cluster would lose its quorum without this server, because these are unreachable: \
+         {unreachable_servers}"
     )]
     QuorumAtRisk {
         /// Names of the unreachable servers.
@@ -186,21 +189,21 @@ pub enum ApiError {
         item_name: String,
         size: u64,
     },
-    #[error("no checkpoint is signed yet")]
+    #[error("no checkpoint has been signed yet")]
     NoCheckpoint,
     /// Leaves that this server has not fetched yet.
-    #[error("leaf {0} is not on this server yet")]
+    #[error("audit event {0} has not been replicated to this server yet")]
     LeavesMissing(u64),
     /// The bundle of another trust domain was not refreshed.
     #[error(transparent)]
     RefreshBundle(#[from] RefreshError),
     #[error(
-        "this server has no bundle endpoint, where others fetch the trust bundle: set `federation.listen` in its configuration, or ask a \
-         server that has one"
+        "this server has no bundle endpoint: set `federation.listen` in its configuration, or use a server that \
+         has one"
     )]
     NoBundleEndpoint,
     /// A bug in the server.
-    #[error("an internal error occurred: {0}")]
+    #[error("internal error: {0}")]
     Internal(String),
 }
 

@@ -51,7 +51,7 @@ impl ClusterIdentity {
         statement: &Statement,
     ) -> Result<(), String> {
         if statement.cluster_id != self.cluster_id || statement.trust_domain != self.trust_domain {
-            return Err("it is about another cluster".to_owned());
+            return Err("it belongs to another cluster".to_owned());
         }
         let signatures = StatementSignatures {
             native: presented_statement.native_signature.clone(),
@@ -102,7 +102,10 @@ impl RequestGuard {
         match own?.verifies(presented_statement, &statement) {
             Ok(()) => Some(statement),
             Err(reason) => {
-                tracing::info!(reason, "a statement that an agent shows is not believed");
+                tracing::info!(
+                    reason,
+                    "cannot verify the statement that an agent presented"
+                );
                 None
             }
         }
@@ -155,9 +158,9 @@ impl RequestGuard {
         let by_server = Proposer::server(self.consensus.node_id());
         let body = command::Body::AdoptAuthorities(vouched);
         match self.propose(by_server, body, None).await {
-            Ok(_) => tracing::info!(count, "authorities were taken back after the restore"),
+            Ok(_) => tracing::info!(count, "recovered authorities that the restore had lost"),
             // Another agent may have just presented the same statement.
-            Err(error) => tracing::debug!(%error, "no authority is taken back"),
+            Err(error) => tracing::debug!(%error, "cannot recover the lost authorities"),
         }
     }
 }

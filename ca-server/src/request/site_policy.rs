@@ -110,8 +110,8 @@ impl RequestGuard {
         let has_rule = |state: &State| state.approval_rule().is_some();
         let decided = match decided {
             Ok(1..) if !self.consensus.read(has_rule) => Err(ApiError::PolicyDenied(
-                "others have to approve it, and approvals are off; an admin turns them on with `mintmark governance \
-                 approvals --require 1`"
+                "it requires approval, but approvals are disabled; an admin can enable them with `mintmark \
+                 governance approvals --require 1`"
                     .to_owned(),
             )),
             decided => decided,

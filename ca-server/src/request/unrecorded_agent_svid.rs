@@ -113,7 +113,8 @@ impl RequestGuard {
             return original_error;
         }
         ApiError::InvalidResumeProof(
-            "the servers were restored from a backup that does not know this agent, nor who signed its last SVID"
+            "the servers were restored from a backup that contains neither this agent nor the authority that \
+             signed its last SVID"
                 .into(),
         )
     }
@@ -146,7 +147,7 @@ impl RequestGuard {
         let body = command::Body::AdoptAgent(lost.0);
         match self.propose(by_server, body, None).await {
             Ok(_) => {
-                tracing::info!(agent, "an agent was taken back after the restore");
+                tracing::info!(agent, "readmitted an agent after the restore");
                 Ok(true)
             }
             Err(ApiError::Refused {

@@ -72,11 +72,13 @@ refusals! {
     // Any command.
     3 Format needs_format(present, least)
         "this needs format {least}, and the cluster has format {present} until its upgrade is finished";
-    4 Conflict has_format(format) "the cluster has format {format} already";
-    5 AlreadyExists cluster_exists() "the cluster exists already";
+    4 Conflict has_format(format) "the cluster has format {format} already"
+        => "the cluster already has format {format}";
+    5 AlreadyExists cluster_exists() "the cluster exists already"
+        => "the cluster already exists";
 
     // Entries.
-    10 AlreadyExists entry_exists(id) "entry {id} is already there" => "entry {id} exists already";
+    10 AlreadyExists entry_exists(id) "entry {id} is already there" => "entry {id} already exists";
     11 AlreadyExists same_entry(id) "entry {id} already says the same"
         => "entry {id} has the same SPIFFE ID, parent and selectors";
     12 NotFound no_entry(id) "there is no entry {id}";
@@ -84,7 +86,8 @@ refusals! {
     14 Stale entry_changed(id, revision, expected) "entry {id} is at revision {revision}, not {expected}";
     15 Limit too_many_entries(count, most) "{count} entries in one command; at most {most} are allowed";
     16 Invalid reserved_for_operators(id)
-        "SPIFFE ID {id} is reserved: /mintmark and all below it belong to operators";
+        "SPIFFE ID {id} is reserved: /mintmark and all below it belong to operators"
+        => "SPIFFE ID {id} is reserved: paths under /mintmark belong to operators";
 
     // Roles and scopes.
     22 OutOfRole outside_scope(id, parent)
@@ -93,79 +96,125 @@ refusals! {
         "this needs role tenant or developer in a scope that holds both {id} and its parent {parent}";
     24 OutOfRole alias_outside_scope(id) "this needs role tenant in a scope that holds {id}";
     25 OutOfRole token_without_alias()
-        "a token needs a SPIFFE ID in the caller's scope, which its node will have";
-    26 OutOfRole awaited_token() "entries wait for the agent of this token, so only role admin can make it";
-    27 OutOfRole dns_names() "only role admin gives DNS names, which lie in no scope";
+        "a token needs a SPIFFE ID in the caller's scope, which its node will have"
+        => "the token requires a SPIFFE ID for its node within the caller's scope";
+    26 OutOfRole awaited_token() "entries wait for the agent of this token, so only role admin can make it"
+        => "existing entries have this token's agent as their parent, so only an admin can create it";
+    27 OutOfRole dns_names() "only role admin gives DNS names, which lie in no scope"
+        => "only an admin can assign DNS names, because scopes do not cover them";
     28 OutOfRole marked_entry()
-        "only role admin makes, changes and deletes entries marked admin or downstream";
+        "only role admin makes, changes and deletes entries marked admin or downstream"
+        => "only an admin can create, update or delete entries marked admin or downstream";
     29 OutOfRole leads_to_power(id)
-        "{id} leads to an identity with a role or a mark, so only role admin can give it";
-    30 Limit only_admin_adds_entries(limit) "there are {limit} entries, and only role admin makes more";
+        "{id} leads to an identity with a role or a mark, so only role admin can give it"
+        => "{id} leads to an identity with a role, or one marked admin or downstream, so only an admin can assign it";
+    30 Limit only_admin_adds_entries(limit) "there are {limit} entries, and only role admin makes more"
+        => "there are already {limit} entries; only an admin can create more";
 
     // Grants, operators and API keys.
-    40 Conflict governance_enabled() "governance is enabled already";
-    41 NotGoverned not_governed() "there are no roles yet; run `mintmark governance enable` on a server";
-    42 Limit grants_full(limit) "{limit} grants exist already";
+    40 Conflict governance_enabled() "governance is enabled already"
+        => "governance is already enabled";
+    41 NotGoverned not_governed() "there are no roles yet; run `mintmark governance enable` on a server"
+        => "roles are not enabled; run `mintmark governance enable` on a server";
+    42 Limit grants_full(limit) "{limit} grants exist already"
+        => "the limit of {limit} grants has been reached";
     43 NotFound no_grant(id) "there is no grant {id}";
     44 LastAdmin last_admin()
-        "no other grant of role admin lasts as long; only a server's private socket can end or shorten this one";
-    45 Suspended operator_suspended() "this operator is suspended; an admin can end that";
-    46 Conflict entry_has_operator_id(id) "an entry gives {id} already";
+        "no other grant of role admin lasts as long; only a server's private socket can end or shorten this one"
+        => "no other admin grant lasts as long, so this one can be revoked or shortened only through a server's \
+            admin socket";
+    45 Suspended operator_suspended() "this operator is suspended; an admin can end that"
+        => "this operator is suspended; an admin can lift the suspension";
+    46 Conflict entry_has_operator_id(id) "an entry gives {id} already"
+        => "an entry for {id} already exists";
     47 OutOfRole no_grant_matches() "no grant is for what this sign-in shows; an admin can make one"
         => "no grant matches this sign-in; ask an admin for one";
-    48 Conflict person_is_operator() "this person is another operator already";
-    49 Limit operators_full(limit) "{limit} operators exist already";
+    48 Conflict person_is_operator() "this person is another operator already"
+        => "this user is already registered as another operator";
+    49 Limit operators_full(limit) "{limit} operators exist already"
+        => "the limit of {limit} operators has been reached";
     50 NotFound no_operator(id) "there is no operator {id}";
     51 NotFound no_operator_name(id) "there is no name of operator {id}"
         => "the name of operator {id} is not stored";
-    52 SignedOut signed_out() "this operator is not signed in any more";
-    53 AlreadyExists id_taken() "somebody has this id already";
-    54 Limit api_keys_full(limit) "{limit} API keys exist already";
+    52 SignedOut signed_out() "this operator is not signed in any more"
+        => "this operator is no longer signed in";
+    53 AlreadyExists id_taken() "somebody has this id already"
+        => "this ID is already in use";
+    54 Limit api_keys_full(limit) "{limit} API keys exist already"
+        => "the limit of {limit} API keys has been reached";
     55 NotFound no_api_key(id) "there is no API key {id}";
-    56 KeyUnknown api_key_unknown() "the API key does not exist, has ended or was revoked";
-    57 Invalid api_key_life() "key must end after now, and within 90 days";
+    56 KeyUnknown api_key_unknown() "the API key does not exist, has ended or was revoked"
+        => "the API key does not exist, has expired or was revoked";
+    57 Invalid api_key_life() "key must end after now, and within 90 days"
+        => "key must expire in the future, and within 90 days";
     58 Conflict api_key_has_two_secrets(until)
-        "two secrets of this key are good; the older one ends at {until}";
+        "two secrets of this key are good; the older one ends at {until}"
+        => "this key already has two valid secrets; the older one expires at {until}";
 
     // Agents and join tokens.
     60 NotFound no_agent(agent) "there is no agent {agent}";
     61 Banned agent_banned(agent) "{agent} is banned";
     62 AgentNotAttested agent_not_attested(agent) "{agent} is not attested";
-    63 AlreadyExists agent_attested_once(agent) "{agent} is attested already, and its method works once";
-    64 NotAuthorized not_the_last_key(agent) "the key is not the last one that {agent} had";
-    65 NotAuthorized agent_silent(agent) "{agent} was silent for more than 30 days and must attest anew";
+    63 AlreadyExists agent_attested_once(agent) "{agent} is attested already, and its method works once"
+        => "{agent} is already attested, and its attestation method is single-use";
+    64 NotAuthorized not_the_last_key(agent) "the key is not the last one that {agent} had"
+        => "the key is not the most recent key of {agent}";
+    65 NotAuthorized agent_silent(agent) "{agent} was silent for more than 30 days and must attest anew"
+        => "{agent} was offline for more than 30 days and must attest again";
     66 Limit too_many_acknowledgements(most) "more than {most} acknowledgements";
     67 Limit too_many_selectors(most) "more than {most} selectors";
-    68 AlreadyExists token_exists() "the token exists already";
-    69 Limit tokens_full(limit) "{limit} join tokens exist already";
-    70 Limit own_tokens_full(limit) "this operator has {limit} unused join tokens already";
-    71 TokenUnknown token_unknown() "the join token does not exist, has expired or was withdrawn";
-    72 TokenUsed token_used() "the join token was consumed by another key";
-    73 TokenUnknown token_for_server() "the token admits a server";
-    74 TokenUnknown token_for_agent() "the token admits an agent";
-    75 TokenUnknown server_without_token() "a server joins with a token";
+    68 AlreadyExists token_exists() "the token exists already"
+        => "the token already exists";
+    69 Limit tokens_full(limit) "{limit} join tokens exist already"
+        => "the limit of {limit} join tokens has been reached";
+    70 Limit own_tokens_full(limit) "this operator has {limit} unused join tokens already"
+        => "this operator already has {limit} unused join tokens";
+    71 TokenUnknown token_unknown() "the join token does not exist, has expired or was withdrawn"
+        => "the join token does not exist, has expired or was revoked";
+    72 TokenUsed token_used() "the join token was consumed by another key"
+        => "the join token was already used with a different key";
+    73 TokenUnknown token_for_server() "the token admits a server"
+        => "the token is for a server";
+    74 TokenUnknown token_for_agent() "the token admits an agent"
+        => "the token is for an agent";
+    75 TokenUnknown server_without_token() "a server joins with a token"
+        => "a server requires a token to join";
 
     // Servers.
     80 NotFound no_server(id) "there is no server {id}";
-    81 AlreadyExists server_exists(id) "server {id} has this key or store";
-    82 Conflict other_key_or_store() "the server has another key or store";
-    83 Limit servers_full(limit) "the cluster has {limit} servers already";
-    84 Conflict server_leaving(id) "server {id} is being removed already";
+    81 AlreadyExists server_exists(id) "server {id} has this key or store"
+        => "server {id} already uses this key or store; a joining server needs its own `keys_dir` and `data_dir`";
+    82 Conflict other_key_or_store() "the server has another key or store"
+        => "the server has a different key or store";
+    83 Limit servers_full(limit) "the cluster has {limit} servers already"
+        => "the cluster already has {limit} servers";
+    84 Conflict server_leaving(id) "server {id} is being removed already"
+        => "server {id} is already being removed";
     85 Conflict last_server() "the last server cannot be removed";
     86 Conflict server_not_removed(id) "nobody removed server {id}" => "server {id} has not been removed";
-    87 KeyChange no_server_joins_now() "the trust-domain key is being replaced: wait a moment";
-    88 Conflict key_change_not_due() "the trust-domain key is not to be replaced now";
-    89 NotAuthorized only_for_itself() "a server speaks for itself";
+    87 KeyChange no_server_joins_now() "the trust-domain key is being replaced: wait a moment"
+        => "the trust-domain key is being rotated; retry in a moment";
+    88 Conflict key_change_not_due() "the trust-domain key is not to be replaced now"
+        => "the trust-domain key is not due for rotation";
+    89 NotAuthorized only_for_itself() "a server speaks for itself"
+        => "a server can submit this command only for itself";
 
     // Authorities.
     100 NotFound no_authority() "there is no such authority";
-    101 AlreadyExists authority_exists(id) "authority {id} has this id or key";
-    102 Conflict authority_on_its_way(id) "authority {id} is being prepared already";
-    103 Conflict other_kind_of_key() "the post-quantum setting asks for another kind of key";
-    104 Conflict no_upstream_yet() "the cluster's format has no authorities below others yet";
-    105 Clock authority_not_valid_now() "the authority is not valid now";
-    106 Conflict no_cold_start() "an authority of this kind is active: no cold start";
-    107 Conflict authority_is_over() "nothing will be signed with this authority any more";
+    101 AlreadyExists authority_exists(id) "authority {id} has this id or key"
+        => "authority {id} already uses this ID or key";
+    102 Conflict authority_on_its_way(id) "authority {id} is being prepared already"
+        => "authority {id} is already being prepared";
+    103 Conflict other_kind_of_key() "the post-quantum setting asks for another kind of key"
+        => "the post-quantum setting requires a different key type";
+    104 Conflict no_upstream_yet() "the cluster's format has no authorities below others yet"
+        => "the cluster's format does not support upstream authorities yet";
+    105 Clock authority_not_valid_now() "the authority is not valid now"
+        => "the authority is outside its validity period";
+    106 Conflict no_cold_start() "an authority of this kind is active: no cold start"
+        => "cannot cold-start: an authority of this kind is already active";
+    107 Conflict authority_is_over() "nothing will be signed with this authority any more"
+        => "this authority can no longer be used for signing";
     108 Conflict authority_has_valid_svids(until) "an SVID of this authority is valid until {until}";
     109 Conflict wrong_state(id, state, wish) "authority {id} is {state} and cannot be {wish}";
     110 Conflict tainted_in_wrong_state(id, state, wish)
@@ -175,38 +224,54 @@ refusals! {
     112 AuthorityInUse authority_in_use(id, state)
         "authority {id} is {state} and tainted and cannot be revoked before another one of its kind is active";
     113 Authority tainted_or_expired(id) "authority {id} is tainted or expired";
-    114 Conflict activated_too_early() "more than one sixth of the active authority's life remains";
+    114 Conflict activated_too_early() "more than one sixth of the active authority's life remains"
+        => "more than one sixth of the active authority's lifetime remains";
     115 NotAuthorized only_operators_override() "only an operator may override";
     116 ReplacementRuns replacement_runs(kinds)
         "the {} authorities are being replaced already", kinds.replace(',', " and ");
-    117 NoReplacement no_replacement() "no replacement of authorities is under way";
-    118 Conflict no_authority_missing() "no authority of these is missing here";
+    117 NoReplacement no_replacement() "no replacement of authorities is under way"
+        => "no replacement of authorities is in progress";
+    118 Conflict no_authority_missing() "no authority of these is missing here"
+        => "none of these authorities is missing from the cluster";
 
     // The vault.
     130 Conflict newer_data_key() "the server has a newer data key";
-    131 Conflict sealed_under_newer_key() "the record is sealed under a newer data key already";
-    132 Limit vault_full(limit) "the vault has {limit} records already";
-    133 Conflict old_data_key_in_use() "the data key before the present one is still in use";
+    131 Conflict sealed_under_newer_key() "the record is sealed under a newer data key already"
+        => "the record is already sealed under a newer data key";
+    132 Limit vault_full(limit) "the vault has {limit} records already"
+        => "the vault already has {limit} records";
+    133 Conflict old_data_key_in_use() "the data key before the present one is still in use"
+        => "the previous data key is still in use";
     134 Conflict data_key_needed() "a record still needs the data key";
     135 Limit too_many_records(most) "more than {most} records in one command";
 
     // After a restore.
     140 Conflict wrong_epoch(next, asked) "the next epoch is {next}, not {asked}";
     141 Limit too_many_denied_agents(most) "more than {most} denied agents";
-    142 Conflict svid_known() "the state knows this SVID";
-    143 Conflict lost_svid_expired() "the SVID has expired, so the state may have known it";
-    144 NotAuthorized nothing_lost() "no part of the past is missing here";
+    142 Conflict svid_known() "the state knows this SVID"
+        => "the cluster already has a record of this SVID";
+    143 Conflict lost_svid_expired() "the SVID has expired, so the state may have known it"
+        => "the SVID has expired, so its record may have been pruned";
+    144 NotAuthorized nothing_lost() "no part of the past is missing here"
+        => "the cluster has not lost any history in a restore";
     145 NotAuthorized restored_long_ago() "the restore was more than 30 days ago";
-    146 NotAuthorized svid_of_known_time() "the SVID is not from the time that is lost";
-    147 NotAuthorized agent_denied() "the agent was denied, or has another SVID";
+    146 NotAuthorized svid_of_known_time() "the SVID is not from the time that is lost"
+        => "the SVID was not issued during the period lost in the restore";
+    147 NotAuthorized agent_denied() "the agent was denied, or has another SVID"
+        => "the agent was denied, or has a different SVID";
     148 NotAuthorized newer_svid_known() "a newer SVID of the agent is known";
-    149 NotAuthorized lost_svid_too_old() "the SVID is more than 30 days old, and the agent must attest anew";
-    150 NotAuthorized perhaps_evicted() "the agent may have been evicted, and must attest anew";
-    151 NotAuthorized evicted_since() "the agent was evicted after it got this SVID";
+    149 NotAuthorized lost_svid_too_old() "the SVID is more than 30 days old, and the agent must attest anew"
+        => "the SVID is more than 30 days old, so the agent must attest again";
+    150 NotAuthorized perhaps_evicted() "the agent may have been evicted, and must attest anew"
+        => "the agent may have been evicted, and must attest again";
+    151 NotAuthorized evicted_since() "the agent was evicted after it got this SVID"
+        => "the agent was evicted after this SVID was issued";
 
     // Witnesses.
     160 Conflict strict_without_quorum()
-        "no quorum has cosigned the log by this policy lately, so `strict` would stop the cluster; begin with `observe`";
+        "no quorum has cosigned the log by this policy lately, so `strict` would stop the cluster; begin with `observe`"
+        => "no quorum of witnesses has recently cosigned the log under this policy, so `strict` would stop the \
+            cluster; start with `observe`";
     161 Unwitnessed unwitnessed(seconds)
         "too few witnesses have cosigned the audit log for {}, so no identity is given until they do",
         duration(seconds);
@@ -215,154 +280,166 @@ refusals! {
         duration(seconds);
 
     // Requests for critical actions.
-    300 ApprovalNeeded approval_needed() "somebody else has to approve this first";
+    300 ApprovalNeeded approval_needed() "this action requires approval by another operator";
     301 Conflict approvals_off()
-        "no action needs an approval here; an admin can change that with `mintmark governance approvals`";
-    302 NotFound no_request(id) "there is no request {id}";
-    303 Conflict request_ended(id) "request {id} has ended: see `mintmark request show {id}`";
-    304 Conflict request_id_taken(id) "request {id} asks for something else";
-    305 Conflict other_action(id) "request {id} allows something else";
-    306 Limit requests_full(limit) "{limit} requests are open already";
-    307 Limit own_requests_full(limit) "{limit} of your requests are open already; withdraw some";
+        "approvals are disabled; an admin can enable them with `mintmark governance approvals`";
+    302 NotFound no_request(id) "request {id} does not exist";
+    303 Conflict request_ended(id) "request {id} is no longer open: see `mintmark request show {id}`";
+    304 Conflict request_id_taken(id) "request {id} is for a different action";
+    305 Conflict other_action(id) "request {id} authorizes a different action";
+    306 Limit requests_full(limit) "the limit of {limit} open requests has been reached";
+    307 Limit own_requests_full(limit) "you already have {limit} open requests; withdraw some";
     308 Limit action_too_large(limit)
-        "an action that needs an approval can have {limit} bytes; divide it into several";
+        "an action that requires approval is limited to {limit} bytes; split it into several";
     309 OutOfRole not_for_requester()
-        "it takes the role admin to ask for this critical action. An entry or a join token is critical if its SPIFFE ID leads \
-         to a role, a mark or a person's delegation";
-    310 OutOfRole own_request() "you asked for this yourself, so somebody else has to approve it";
+        "the admin role is required to request this critical action. An entry or a join token is critical if its \
+         SPIFFE ID leads to a role, an admin or downstream entry, or a user's delegation";
+    310 OutOfRole own_request() "you cannot approve your own request; another operator must approve it";
     311 OutOfRole no_role_to_approve()
-        "only people approve who had the role admin or security before the request was made";
-    312 OutOfRole only_admins_approve() "only people approve this who had the role admin before the request was made";
+        "approvers must have held the admin or security role before the request was made";
+    312 OutOfRole only_admins_approve() "approvers of this action must have held the admin role before the request was made";
     313 OutOfRole only_people_approve()
-        "only people who sign in at the identity provider do this, not tools, and not the private socket";
-    314 Conflict approved_already() "you have approved this already";
-    315 SignInTooOld sign_in_too_old() "this needs a sign-in of the last ten minutes";
-    316 NotAuthorized wrong_signature() "the signature is not one of this sign-in's key for this action; a client older than the servers must be upgraded";
-    317 OutOfRole emergencies_forbidden() "this has to be approved also in an emergency; only a server's private socket does it at once";
+        "this action requires a user who signed in through the identity provider, not an API key or the admin \
+         socket";
+    314 Conflict approved_already() "you have already approved this request";
+    315 SignInTooOld sign_in_too_old() "this action requires a sign-in within the last ten minutes";
+    316 NotAuthorized wrong_signature() "the signature does not match this session's key and this action; if the client is \
+         older than the servers, upgrade it";
+    317 OutOfRole emergencies_forbidden() "this action requires approval even in an emergency; only a server's admin socket can perform it immediately";
     318 OutOfRole not_for_emergencies()
-        "an emergency cannot do this: it hands out keys, or changes for good who decides. A server's private socket can";
+        "this action is not allowed as an emergency, because it discloses keys or permanently changes who has \
+         control. Use a server's admin socket";
     319 AuthenticatorNeeded authenticator_needed()
-        "the key of a sign-in approves nothing here: open the request's page, and approve with an authenticator";
+        "this cluster does not accept approvals signed with a session key: open the request's page, and approve \
+         with an authenticator";
     320 NotAuthorized authenticator_unknown()
-        "no operator has this authenticator, or it was withdrawn; `mintmark authenticator add --name NAME` adds another one";
+        "this authenticator is not registered, or was revoked; register another with `mintmark authenticator add \
+         --name NAME`";
     321 NotAuthorized wrong_assertion()
-        "the authenticator has signed something else, or on another page, or without asking for a PIN, a finger or a face";
+        "the authenticator signed a different challenge, signed on a different page, or did not verify the user \
+         by PIN or biometrics";
     322 AlreadyExists authenticator_known(id)
-        "authenticator {id} was added already; one that was withdrawn cannot come back";
-    323 Limit authenticators_full(limit) "you have {limit} authenticators, or the cluster has too many; withdraw one";
-    324 NotFound no_authenticator(id) "there is no authenticator {id}";
-    325 Conflict authenticator_withdrawn(id) "authenticator {id} was withdrawn already";
+        "authenticator {id} was already registered; a revoked authenticator cannot be registered again";
+    323 Limit authenticators_full(limit) "you already have {limit} authenticators, or the cluster has reached its limit; revoke one";
+    324 NotFound no_authenticator(id) "authenticator {id} does not exist";
+    325 Conflict authenticator_withdrawn(id) "authenticator {id} is already revoked";
     326 Invalid no_approval_page()
-        "authenticators need a page: name it with `mintmark governance approvals --page URL`";
-    327 Stale policy_changed() "the policy was changed in this moment; repeat the command";
-    328 Limit policy_too_long(limit) "a policy can have {limit} bytes";
+        "authenticators require an approval page: set it with `mintmark governance approvals --page URL`";
+    327 Stale policy_changed() "the policy was changed concurrently; repeat the command";
+    328 Limit policy_too_long(limit) "a policy is limited to {limit} bytes";
     329 Limit changes_too_large(limit)
         "approvers would have to read more than {limit} bytes; change fewer entries at once";
     330 Conflict emergencies_unconfirmed(count)
-        "with another identity provider, users could confirm their own emergency actions, and {count} are unconfirmed; have them confirmed, and repeat the command";
+        "changing the identity provider would let users confirm their own emergency actions ({count} \
+         unconfirmed); have them confirmed, and repeat the command";
 
     // Incidents and detections.
     260 Limit incidents_full(limit) "{limit} incidents are open; close one first";
-    261 NotFound no_incident(number) "there is no incident {number}";
+    261 NotFound no_incident(number) "incident {number} does not exist";
     262 Conflict incident_closed(number) "incident {number} is closed";
-    263 Limit incident_notes_full(number, limit) "incident {number} has {limit} notes already; open another one";
-    264 Conflict no_open_duty(number, duty) "incident {number} has no duty {duty} that is still to be done";
+    263 Limit incident_notes_full(number, limit) "incident {number} already has {limit} notes; open another one";
+    264 Conflict no_open_duty(number, duty) "incident {number} has no open duty {duty}";
     265 Suspended operator_withheld(until)
-        "a detection rule keeps this operator out until {until}; an admin can end that with `mintmark operator resume`";
-    266 Limit withheld_often(limit) "rules have withdrawn access {limit} times within an hour; the rest is for people";
-    267 Conflict grant_over(id) "grant {id} has ended; create it again";
+        "a detection rule has suspended this operator until {until}; an admin can lift the suspension with \
+         `mintmark operator resume`";
+    266 Limit withheld_often(limit) "detection rules have suspended access {limit} times within an hour; further suspensions must be manual";
+    267 Conflict grant_over(id) "grant {id} has expired; create it again";
 
     // Tokens for external services, and external token issuers.
     230 Conflict published_too_lately(until)
-        "services outside can read this key only since a short time; it may sign from {until} on";
+        "this key was published too recently for external services to have fetched it; it can sign from {until}";
     231 NotFound no_token_issuer(name)
-        "there is no issuer {name}; an admin adds one with `mintmark issuer add`";
+        "issuer {name} does not exist; an admin can add it with `mintmark issuer add`";
     232 AlreadyExists token_issuer_exists(name)
-        "issuer {name} exists already; `mintmark issuer add --replace` changes it";
-    233 AlreadyExists issuer_url_taken(name) "issuer {name} has this URL already";
-    234 Limit token_issuers_full(limit) "{limit} issuers exist already";
+        "issuer {name} already exists; to change it, use `mintmark issuer add --replace`";
+    233 AlreadyExists issuer_url_taken(name) "issuer {name} already uses this URL";
+    234 Limit token_issuers_full(limit) "the limit of {limit} issuers has been reached";
     235 UnboundEntry unbound_entry(issuer, needed)
-        "tokens of {issuer} are made for others too, so the entry needs one of the selectors {needed}";
+        "{issuer} also issues tokens to other parties, so the entry needs one of the selectors {needed}";
     236 Invalid foreign_selector(selector, known)
-        "no token of this issuer has the selector {selector}; its selectors are {known} \
-         (those that a release adds are available after `mintmark cluster finish-upgrade`)";
-    237 TokenSpent token_spent() "this token was exchanged already, and each counts once";
+        "tokens of this issuer do not have the selector {selector}; the supported selectors are {known} \
+         (selectors added by a new release are available after `mintmark cluster finish-upgrade`)";
+    237 TokenSpent token_spent() "this token was already exchanged; tokens are single-use";
     238 Limit spent_tokens_full(limit)
-        "{limit} tokens were exchanged that have not expired yet";
-    239 NotAuthorized token_without_entry(issuer) "no entry of {issuer} is for what this token shows";
+        "the limit of {limit} unexpired exchanged tokens has been reached";
+    239 NotAuthorized token_without_entry(issuer) "no entry of {issuer} matches this token's claims";
     240 TokenSpent token_before_restore()
         "this token may have been exchanged before the cluster was restored; get a new one";
     241 NotFound no_program(id)
-        "no entry gives {id}, or none of your roles reaches it; `mintmark entry list` shows what you can choose";
+        "no entry for {id} exists within the scope of your roles; `mintmark entry list` shows the available \
+         entries";
     242 Limit delegations_full(limit)
-        "{limit} programs may act for you already; end that for some with `mintmark delegation end`";
-    243 NotFound no_delegation(id) "{id} may not act for you there, so there is nothing to end";
+        "you have already delegated to {limit} workloads; end some delegations with `mintmark delegation end`";
+    243 NotFound no_delegation(id) "you have no delegation to {id} for that service";
     244 Conflict audience_of_people(audience)
-        "tokens of this issuer for {audience} are those of people who sign in; choose another audience for programs";
+        "this issuer's tokens for {audience} are used for user sign-in; choose a different audience for workloads";
     245 Conflict client_of_programs(issuer)
-        "issuer {issuer} accepts tokens for this client from programs; give people a client ID of their own";
+        "issuer {issuer} accepts workload tokens for this client; use a separate client ID for user sign-in";
 
     // Workload secrets.
-    340 NotFound no_secret(name) "there is no secret {name}";
+    340 NotFound no_secret(name) "secret {name} does not exist";
     341 AlreadyExists secret_exists(name)
-        "there is a secret {name} already; `mintmark secret rotate` gives it another value";
-    342 Limit secrets_full(limit) "there are {limit} secrets already; delete one, or keep some in OpenBao or Vault";
+        "secret {name} already exists; to change its value, use `mintmark secret rotate`";
+    342 Limit secrets_full(limit) "the limit of {limit} secrets has been reached; delete one, or store some in OpenBao or Vault";
     343 OutOfRole secret_outside_scope(name, scope)
         "this needs role tenant in a scope that holds {scope}, where secret {name} belongs";
-    344 NotFound secret_not_allowed(name, id) "entry {id} does not have secret {name}";
+    344 NotFound secret_not_allowed(name, id) "entry {id} does not have access to secret {name}";
     345 Conflict entry_without_agent(id)
-        "no agent serves workloads by entry {id}, so they cannot get secrets: it is for nodes, or for tokens of others";
-    346 Limit secret_entries_full(name, limit) "secret {name} has {limit} entries already";
+        "entry {id} cannot receive secrets, because no agent serves it: it is a node alias or an entry for token \
+         exchange";
+    346 Limit secret_entries_full(name, limit) "secret {name} already has {limit} entries";
     347 OutOfRole entry_with_foreign_secret(id, name)
-        "entry {id} has secret {name}, which the caller may not manage; somebody who may has to change the entry, or to \
-         withdraw the secret from it";
+        "entry {id} has access to secret {name}, which the caller may not manage; an operator who manages the \
+         secret must change the entry or remove its access";
     348 OutOfRole leads_to_secret(id)
-        "{id} leads to a workload with a secret that the caller may not manage, so only somebody who may can give it";
-    349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} may not have secret {name}";
-    350 NotAuthorized secret_not_for_caller() "only workloads get secrets, and people at a server's private socket";
+        "{id} leads to a workload with a secret that the caller may not manage; only an operator who manages the \
+         secret can assign it";
+    349 NotAuthorized secret_not_for_entry(name, id) "workloads of entry {id} are not authorized to read secret {name}";
+    350 NotAuthorized secret_not_for_caller() "secrets can be read only by workloads, or through a server's admin socket";
 
     // The privilege model.
     400 OutOfRole leads_to_delegation(id)
         "{id} leads to a workload that another person has delegated to; retry when that delegation has ended, or ask an admin";
     401 OutOfRole resource_leads_to_role(id)
-        "{id} has a role in this cluster, or leads to one: set kubernetes.entries.allow_roles on the servers if whoever \
-         creates such resources may have it";
+        "{id} has a role in this cluster, or leads to one: set kubernetes.entries.allow_roles on the servers if \
+         everyone who can create such resources may have that role";
     402 OutOfRole import_leads_to_role(id)
         "{id} has a role in this cluster, or leads to one; review the entry, and import again with --allow-roles";
     403 OutOfRole source_leads_to_secret(id)
         "{id} has a secret, or leads to a workload with one; make this change with `mintmark entry create` or `update`";
     404 OutOfRole resource_federation_needs_approval()
         "approvals are enabled, and a resource cannot request one; federate with `mintmark federation accept`";
-    405 Limit tenant_secrets_full(limit) "your scopes have {limit} secrets already; delete one, or ask an admin to create it";
+    405 Limit tenant_secrets_full(limit) "your scopes already contain {limit} secrets; delete one, or ask an admin to create it";
     406 NotFound not_entry_of_program(entry, id) "there is no entry {entry} for {id}";
     407 Limit too_many_delegated_entries(id, limit) "{id} has more than {limit} entries; choose some with --entry";
 
     // Federation.
     280 NotFound no_federation(domain) "there is no federation with {domain}";
-    281 AlreadyExists federation_exists(domain) "there is a federation with {domain} already";
-    282 NotFound no_federated_bundle(domain) "there is no bundle of {domain}";
-    283 AlreadyExists federated_bundle_exists(domain) "there is a bundle of {domain} already";
+    281 AlreadyExists federation_exists(domain) "a federation with {domain} already exists";
+    282 NotFound no_federated_bundle(domain) "there is no bundle for {domain}";
+    283 AlreadyExists federated_bundle_exists(domain) "a bundle for {domain} already exists";
     284 Conflict federation_ended(domain)
-        "an operator has ended the federation with {domain}; `mintmark federation accept` begins it again";
+        "an operator has ended the federation with {domain}; to re-establish it, run `mintmark federation accept`";
     285 Conflict federation_in_use(domain, entries) "entries federate with {domain}: {entries}";
-    286 Limit federations_full(limit) "there are federations with {limit} trust domains already";
+    286 Limit federations_full(limit) "the limit of {limit} federated trust domains has been reached";
     287 Limit federated_bundle_too_large(domain, bytes, most)
-        "the bundle of {domain} has {bytes} bytes; at most {most} are allowed";
-    288 Limit federated_bundles_full(most) "the bundles of other trust domains would have more than {most} bytes";
+        "the bundle of {domain} is {bytes} bytes; at most {most} are allowed";
+    288 Limit federated_bundles_full(most) "the federated bundles would exceed {most} bytes in total";
 
     // Cloud VMs and TPMs.
     420 EvidenceUsed evidence_used(instance)
-        "instance {instance} has joined before, and its identity document counts only once. If the machine has lost its \
-         agent's data, run `mintmark agent readmit {instance}`";
+        "instance {instance} has joined before, and its identity document can be used only once. If the machine \
+         has lost its agent's data, run `mintmark agent readmit {instance}`";
     421 EvidenceUsed agent_not_replaceable(agent)
-        "{agent} has joined already, and an identity document that can be replayed cannot replace it. If that agent is \
-         gone, run `mintmark agent evict {agent}`";
+        "{agent} has already joined, and cannot be replaced using a replayable identity document. If that agent \
+         no longer exists, run `mintmark agent evict {agent}`";
     422 NotFound instance_not_joined(instance)
-        "instance {instance} has not joined, or is readmitted already; copy its name from the refusal in its agent's log";
+        "instance {instance} has not joined, or was already readmitted; copy its name from the error in its \
+         agent's log";
     423 Conflict readmission_of_banned(agent)
         "{agent} on this instance is banned. To lift the ban, run `mintmark agent evict {agent}`";
     424 Conflict readmission_of_fresh(agent)
-        "{agent} on this instance rejoins by itself. To replace it with a SPIRE agent, stop it, run \
+        "{agent} on this instance rejoins automatically. To replace it with a SPIRE agent, stop it, run \
          `mintmark agent evict {agent}`, and repeat this command";
     425 NotEnrolled not_enrolled(hash)
         "this TPM is not enrolled. If `mintmark tpm ek` prints this hash on a machine of yours, run `mintmark tpm create {hash}`";
@@ -374,7 +451,7 @@ refusals! {
     // Connected Kubernetes clusters.
     440 NotFound no_connected_cluster(name)
         "Kubernetes cluster {name} is not connected; `mintmark kubernetes list` shows those that are";
-    441 Limit clusters_full(limit) "at most {limit} Kubernetes clusters can be known; reuse the name of a deleted one";
+    441 Limit clusters_full(limit) "the limit of {limit} Kubernetes clusters has been reached; reuse the name of a deleted one";
     442 NotAuthorized cluster_deleted(name)
         "Kubernetes cluster {name} was deleted; an admin can connect it again with `mintmark kubernetes connect {name}`";
     443 NotAuthorized identity_not_assigned(id, name)
@@ -399,9 +476,11 @@ refusals! {
     // Revocation of join tokens.
     360 NotFound no_join_token(id) "join token {id} does not exist or has expired";
     361 Conflict token_used_by_agent(agent)
-        "the token has been used already. To lock out the node that joined with it, run `mintmark agent ban {agent}`";
+        "the token has already been used. To lock out the node that joined with it, run `mintmark agent ban \
+         {agent}`";
     362 Conflict token_used_by_server(node_id)
-        "the token has been used already. If the server that joined with it is not yours, run `mintmark cluster remove {node_id} --compromised`";
+        "the token has already been used. If the server that joined with it is not yours, run `mintmark cluster \
+         remove {node_id} --compromised`";
 }
 
 fn duration(seconds: &str) -> DurationText {
@@ -465,7 +544,7 @@ impl CommandRefusal {
 }
 
 pub fn not_initialized_refusal() -> CommandRefusal {
-    CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialised")
+    CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialized")
 }
 
 /// Returns the form of a result that the state stores. From format 5 on, an invalid item keeps only its code, because

@@ -317,7 +317,7 @@ impl State {
         }
         if known.is_none() && endpoint.is_none() && bundle.is_none() {
             return Err(CommandRefusal::invalid(
-                "there is neither an endpoint nor a bundle",
+                "an endpoint or a bundle is required",
             ));
         }
         let action = match &known {
@@ -380,7 +380,7 @@ impl State {
             domain.map_err(|error| CommandRefusal::invalid(format!("trust_domain: {error}")))?;
         match domain == *self.require_trust_domain()? {
             true => Err(CommandRefusal::invalid(
-                "a trust domain does not federate with itself",
+                "a trust domain cannot federate with itself",
             )),
             false => Ok(domain),
         }
@@ -426,7 +426,9 @@ impl State {
         let known = self.federation.by_name.get(&domain);
         let known = known.filter(|known| self.federation_revision(known) == body.revision);
         let Some(known) = known else {
-            return Err(overtaken("an operator has changed the federation since"));
+            return Err(overtaken(
+                "an operator has modified the federation in the meantime",
+            ));
         };
         let mut next = known.clone();
         let record = &mut next.record;
@@ -453,7 +455,7 @@ impl State {
             // The proposer gives an unnumbered bundle the stored number, so one without a number lost a race.
             if freshness == BundleFreshness::Older || has_guards && known.supersedes(&bundle.stored)
             {
-                return Err(overtaken("a newer bundle is known"));
+                return Err(overtaken("a newer bundle is already stored"));
             }
             let size = body.bundle.len();
             self.federation.check_bundle_size(&domain, size)?;

@@ -184,7 +184,9 @@ impl State {
             }
         }?;
         if !intent.on_behalf_of.is_empty() && !matches!(subject, Subject::Entry(_)) {
-            return Err(CommandRefusal::invalid("only workloads act for somebody"));
+            return Err(CommandRefusal::invalid(
+                "only workloads can act on behalf of a user",
+            ));
         }
         self.check_authority(context.now, intent)?;
         check_clock(context.now, intent, subjected.ttl_max)?;
@@ -269,7 +271,7 @@ impl State {
             // Right after an attestation or a resume, which cleared the serials
             // and recorded the keys that the new SVID may have.
             if !record.current_serial.is_empty() || !record.pending_serial.is_empty() {
-                return refuse("an SVID has to be presented to renew that");
+                return refuse("renewal requires the current SVID");
             }
             if intent.spki_sha256 == record.key_spki_sha256 {
                 AgentSvidChange::First(agent)
@@ -279,7 +281,7 @@ impl State {
                     promote: false,
                 }
             } else {
-                return refuse("the key is not an attested one");
+                return refuse("the key has not been attested");
             }
         } else if *presented == record.pending_serial {
             AgentSvidChange::Next {
@@ -332,7 +334,7 @@ impl State {
         let is_workload = spiffe_id.has_path() && !is_reserved;
         if !is_workload || !spiffe_id.is_member_of(self.require_trust_domain()?) {
             return Err(CommandRefusal::invalid(format!(
-                "{spiffe_id} is not a workload's ID here"
+                "{spiffe_id} is not a workload ID in this trust domain"
             )));
         }
         if self.format_version() >= FORMAT_RELEASE_0_3 && intent.kind() == Kind::X509 {
@@ -353,15 +355,15 @@ impl State {
             return refuse("there is no such authority");
         };
         if Some(authority.kind()) != authority_kind(intent.kind()) {
-            return refuse("the authority is of another kind");
+            return refuse("the authority is of a different kind");
         }
         if !self.authorities.may_sign(authority, now) {
-            return refuse("the authority is not active, or tainted, or expired");
+            return refuse("the authority is inactive, tainted or expired");
         }
         if intent.not_before_ms < authority.not_before_ms
             || intent.not_after_ms > authority.not_after_ms
         {
-            return refuse("the SVID would outlast its authority or begin before it");
+            return refuse("the SVID's validity period exceeds that of its authority");
         }
         Ok(())
     }
@@ -499,7 +501,7 @@ fn check_actor(context: &ApplyContext<'_>, intent: &Intent, subject: &Subject) -
     }
     Err(CommandRefusal::new(
         Refusal::NotAuthorized,
-        "the caller may not ask for this SVID",
+        "the caller is not authorized to request this SVID",
     ))
 }
 
@@ -533,7 +535,7 @@ fn x509_only(intent: &Intent) -> Decision<()> {
     match intent.kind() {
         Kind::X509 => Ok(()),
         _ => Err(CommandRefusal::invalid(
-            "agents, servers, operators and pods without an agent have X.509-SVIDs only",
+            "agents, servers, operators and agentless pods can get only X.509-SVIDs",
         )),
     }
 }
@@ -578,12 +580,10 @@ fn check_clock(now: Timestamp, intent: &Intent, ttl_max: std::time::Duration) ->
         return Err(CommandRefusal::new(Refusal::Clock, detail));
     }
     if not_after <= now || not_after <= not_before {
-        return Err(CommandRefusal::invalid(
-            "the SVID would have expired already",
-        ));
+        return Err(CommandRefusal::invalid("the SVID's expiry is in the past"));
     }
     if not_after - not_before > millis(ttl_max) + backdate {
-        let detail = format!("the SVID would live longer than {} s", ttl_max.as_secs());
+        let detail = format!("the SVID's lifetime would exceed {} s", ttl_max.as_secs());
         return Err(CommandRefusal::invalid(detail));
     }
     Ok(())

@@ -404,7 +404,7 @@ fn is_final(result: &CommandResult, format: u32) -> bool {
             let has_reason = result.reason.is_some();
             debug_assert!(
                 has_reason || refusal == Refusal::Invalid,
-                "the answer to a repeated command is not a mere text: {}",
+                "a stored refusal must have a numbered reason: {}",
                 result.detail
             );
             has_reason || format < FORMAT_RELEASE_0_3

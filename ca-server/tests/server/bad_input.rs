@@ -502,5 +502,5 @@ async fn a_lost_peer_key_is_not_replaced_silently() {
         .unwrap();
     let error = home.try_start().await.unwrap_err();
     assert!(matches!(&error, StartError::File { .. }), "{error:?}");
-    assert!(error.to_string().contains("join it anew"), "{error}");
+    assert!(error.to_string().contains("join it again"), "{error}");
 }

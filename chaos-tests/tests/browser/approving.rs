@@ -178,7 +178,7 @@ fn approve_and_withdraw(browser: &Browser, provider: &FakeIdentityProvider, algo
     assert_eq!(withdrawn["state"], "withdrawn");
     let (mut waiting, request) = ask(&grace, &["governance", "approvals", "--off"]);
     browser.open(&format!("{page}/approve/{request}"), 375);
-    press(browser, "it was withdrawn");
+    press(browser, "or was revoked");
     grace.json(&["request", "deny", &request]);
     assert_eq!(waiting.wait().unwrap().code(), Some(6));
 }

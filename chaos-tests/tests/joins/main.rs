@@ -67,7 +67,7 @@ fn only_a_lost_key_is_audited_as_replaced() {
         assert_eq!(site.count_events(REPLACED), 1);
 
         site.start_new_agent(Evidence::Replayable);
-        site.wait_for_log("cannot replace it");
+        site.wait_for_log("cannot be replaced using");
         site.json(&format!("agent ban {AGENT}"));
         site.start_new_agent(Evidence::Fresh);
         site.wait_for_log("banned");

@@ -81,9 +81,9 @@ fn a_cluster_whose_making_is_interrupted_is_made_once() {
         appears("keys/server-1/peer.key"),
         appears("data/server-1/server.json"),
         appears("data/server-1/raft/log.redb"),
-        KillMoment::Says("cluster made"),
+        KillMoment::Says("cluster created"),
         KillMoment::Says("authority prepared"),
-        KillMoment::Says("authority moved"),
+        KillMoment::Says("authority rotation advanced"),
     ] {
         cluster.delete_data(SERVER);
         cluster.clear_ledger();
@@ -110,7 +110,11 @@ fn a_server_that_is_killed_whenever_an_authority_moved_goes_on_with_the_rotation
     cluster.start_workload();
     // Prepared, published, activated; and the one before it retired.
     for _ in 0..4 {
-        cluster.kill_at(SERVER, &KillMoment::Says("authority moved"), |_| {});
+        cluster.kill_at(
+            SERVER,
+            &KillMoment::Says("authority rotation advanced"),
+            |_| {},
+        );
         cluster.start(SERVER);
         cluster.check_guarantees(&[SERVER]);
     }

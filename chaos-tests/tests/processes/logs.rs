@@ -76,7 +76,11 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
     (
         "authority that could not rotate",
         "server-3",
-        &["could not be rotated", "X509", "mintmark authority list"],
+        &[
+            "failed to rotate an authority",
+            "X509",
+            "mintmark authority list",
+        ],
     ),
     (
         "wrong key-encryption key",
@@ -87,7 +91,7 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
         "peer that cannot be reached",
         "server-1",
         &[
-            "server cannot be reached",
+            "another server is unreachable",
             "\"node\":2",
             "mintmark cluster status",
         ],
@@ -95,7 +99,10 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
     (
         "no quorum",
         "server-1",
-        &["no quorum answers", "mintmark cluster status"],
+        &[
+            "no quorum, so this server is not ready",
+            "mintmark cluster status",
+        ],
     ),
     ("disk full", ALONE, &["MM-1013", "`df`"]),
 ];

@@ -84,7 +84,7 @@ fn a_non_voter_issues_to_an_agent_and_leaves_the_quorum_as_it_is() {
     );
     let refused = machine(&cluster, VOTER).fails("mintmark cluster remove 1");
     assert!(
-        refused.contains("none of the remaining servers has a vote"),
+        refused.contains("none of the remaining servers is a voter"),
         "{refused}"
     );
     join(&mut cluster, "server-3", &[]);

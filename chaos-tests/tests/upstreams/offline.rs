@@ -62,7 +62,7 @@ fn certificates_are_imported_one_after_another_and_mistakes_are_explained() {
 
         // A rotation waits for the next import, and then revokes the first one.
         shell.runs("mintmark authority rotate --kind x509");
-        site.wait_for_finding("calls for a new X.509 key");
+        site.wait_for_finding("requires a new X.509 key");
         site.ceremony("root", "second.pem");
         shell.runs("openssl x509 -in second.pem -outform der -out second.der");
         assert_ne!(site.import("second.der"), first);
@@ -135,7 +135,7 @@ fn a_restore_keeps_an_imported_authority_but_not_one_that_was_tainted_since() {
             .runs(&format!("mintmark authority taint {second}"));
         site.restore(&pin);
         assert_eq!(site.active(), first);
-        site.wait_for_finding("calls for a new X.509 key");
+        site.wait_for_finding("requires a new X.509 key");
         let import = "mintmark authority import second.pem --allow-exposed-key";
         let refused = site.shell.fails(import);
         assert!(refused.contains("tainted or revoked"), "{refused}");

@@ -16,7 +16,7 @@ pub enum RaftFault {
     Store(#[from] StoreError),
     /// A peer detected that this member's disk was replaced.
     #[error(
-        "other members know this member with another disk; remove it and admit it under a new id"
+        "the cluster has a different disk on record for this member; remove it and admit it under a new id"
     )]
     DiskWiped,
     /// A peer detected that this member lost entries that it had acknowledged.
@@ -42,7 +42,7 @@ pub enum RaftFault {
 /// A failure to create a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BootstrapError {
-    #[error("this member belongs to a cluster already")]
+    #[error("this member already belongs to a cluster")]
     AlreadyMember,
     #[error("consensus has stopped on this server")]
     Stopped,
@@ -51,6 +51,6 @@ pub enum BootstrapError {
 /// A failure to perform a linearizable read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ReadIndexError {
-    #[error("no leader confirmed in time that the state is current")]
+    #[error("timed out waiting for a leader to confirm that the state is current")]
     NoQuorum,
 }

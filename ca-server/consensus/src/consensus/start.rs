@@ -309,7 +309,7 @@ async fn save_when_outgrown<S: ReplicatedState>(raft: Raft, machine: StateMachin
 async fn halt_when_diverged(raft: Raft, digests: StateDigests) {
     let mut fault = digests.watch_divergence();
     if fault.wait_for(Option::is_some).await.is_ok() {
-        tracing::error!("the replicated state differs between members; this server stops");
+        tracing::error!("the replicated state differs between members; stopping this server");
         // A panic in the library was reported when it happened.
         let _ = raft.shutdown().await;
     }
@@ -354,7 +354,7 @@ async fn greet_all(peers: PeerClients, status: StatusWatch) {
             && let Some(remote) = now.remote_member(*node)
             && let Err(error) = peers.say_hello(&remote, CALL_TIMEOUT).await
         {
-            tracing::debug!(%error, "a member was not reached at start");
+            tracing::debug!(%error, "a member was unreachable at startup");
         }
     }
 }

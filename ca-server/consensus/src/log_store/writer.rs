@@ -211,7 +211,7 @@ impl LogWriter {
 
     /// Rejects all pending jobs and closes the channel to later ones.
     fn fail(&mut self, fault: &StoreError, waiters: Vec<WriteWaiter>) {
-        tracing::error!(error = %fault, "the log can no longer be written; this server stops");
+        tracing::error!(error = %fault, "the log can no longer be written; stopping this server");
         self.with_view(|view| view.fail(fault.clone()));
         self.job_receiver.close();
         let refused = Err(fault.clone());

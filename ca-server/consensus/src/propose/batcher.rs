@@ -137,7 +137,7 @@ async fn decide(
         biased;
         written = raft.client_write(batch) => written,
         () = overtaken => {
-            tracing::warn!("a snapshot took the place of a batch; its outcome is unknown");
+            tracing::warn!("a snapshot superseded a batch; its outcome is unknown");
             refuse_all(verdicts, &ProposeOutcome::Unknown);
             return;
         }

@@ -100,7 +100,7 @@ impl ChecksummedDatabase {
     ) -> Result<Self, StoreError> {
         let io = |source| StoreError::io(file, redb::StorageError::Io(source));
         if is_partially_created(disk, path).map_err(io)? {
-            tracing::info!(path = %path.display(), "creating a file again, because its creation was interrupted");
+            tracing::info!(path = %path.display(), "recreating a file whose creation was interrupted");
             disk.remove_file(path).map_err(io)?;
         }
         let backend = disk.open_store(path).map_err(io)?;

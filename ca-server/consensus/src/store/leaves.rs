@@ -39,7 +39,7 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 #[derive(Debug, Clone, Error)]
 pub enum ReadLeavesError {
     /// A leaf of the range is still being fetched from peers.
-    #[error("audit leaf {first_unreadable} is not here yet")]
+    #[error("audit event {first_unreadable} has not been replicated to this server yet")]
     NotFetchedYet {
         /// The first such leaf.
         first_unreadable: u64,
@@ -50,7 +50,7 @@ pub enum ReadLeavesError {
         /// Number of leaves.
         end: u64,
     },
-    #[error("the audit leaves cannot be read")]
+    #[error("cannot read the audit events")]
     Store(#[source] StoreError),
 }
 
@@ -482,7 +482,7 @@ impl LeafStore {
                     tracing::error!(
                         first,
                         at_least = end.saturating_sub(first),
-                        "audit leaves are damaged on this disk; fetching them from the other servers"
+                        "audit events are damaged on this disk; fetching them from the other servers"
                     );
                 }
                 return Err(error.unwrap_or_else(|| StoreError::Missing {

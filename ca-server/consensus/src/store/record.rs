@@ -13,7 +13,7 @@ const HEADER_LEN: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum RecordDamage {
     /// Shorter than its header.
-    #[error("it is cut short")]
+    #[error("it is truncated")]
     Truncated,
     /// Written by a newer server, or damaged.
     #[error("its version {0} is unknown")]
@@ -24,7 +24,7 @@ pub enum RecordDamage {
     #[error("its content cannot be decoded")]
     UndecodableContent,
     /// The record is stored under the wrong key.
-    #[error("it belongs to another place")]
+    #[error("it is stored at the wrong position")]
     Misplaced,
 }
 

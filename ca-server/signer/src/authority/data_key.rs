@@ -19,10 +19,10 @@ use crate::vault::wrap::{VaultPublicKey, WrapError};
 #[derive(Debug, Error)]
 pub enum DataKeyError {
     /// This server cannot decrypt the records that it has to re-encrypt.
-    #[error("the vault is not usable")]
+    #[error("the vault is unavailable")]
     Keyring(#[from] KeyringError),
     /// A server's vault key cannot be used.
-    #[error("the data key cannot be encrypted for server {node_id}")]
+    #[error("cannot encrypt the data key for server {node_id}")]
     Wrap {
         /// The server with the unusable vault key.
         node_id: u64,

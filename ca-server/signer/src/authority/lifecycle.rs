@@ -33,19 +33,19 @@ const KID_BYTES: usize = 16;
 #[derive(Debug, Error)]
 pub enum LifecycleError {
     /// The key could not be generated.
-    #[error("the authority's key cannot be made or used")]
+    #[error("cannot generate or use the authority's key")]
     Key(#[from] KeyError),
     /// The certificate could not be created.
-    #[error("the authority's certificate cannot be made")]
+    #[error("cannot create the authority's certificate")]
     Certificate(#[from] SelfSignError),
     /// The certificate could not be parsed.
-    #[error("the authority's certificate cannot be read")]
+    #[error("cannot parse the authority's certificate")]
     UnreadableCertificate(#[from] CaCertificateError),
     /// The key does not belong to the authority.
-    #[error("the opened key is not that of authority {0}")]
+    #[error("the decrypted key does not belong to authority {0}")]
     KeyMismatch(String),
     /// Authorities of this kind are not supported.
-    #[error("authorities of this kind are not made")]
+    #[error("unsupported authority kind")]
     UnsupportedKind,
 }
 

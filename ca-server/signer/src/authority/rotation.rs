@@ -61,10 +61,10 @@ const PRUNE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug, Error)]
 pub enum RotationError {
     /// A key could not be decrypted.
-    #[error("the vault is not usable")]
+    #[error("the vault is unavailable")]
     Keyring(#[from] KeyringError),
     /// The key, certificate or proof could not be created.
-    #[error("the authority could not be made or proven")]
+    #[error("cannot create or verify the authority")]
     Lifecycle(#[from] LifecycleError),
     #[error("the upstream CA {name} did not sign")]
     Upstream { name: String, source: UpstreamError },
@@ -79,18 +79,18 @@ pub enum RotationError {
          run `mintmark authority import`"
     )]
     ImportNeeded,
-    #[error("the certificate cannot be imported: {0}")]
+    #[error("cannot import the certificate: {0}")]
     ImportRejected(String),
-    #[error("the data key cannot be replaced")]
+    #[error("cannot rotate the data key")]
     DataKey(#[from] DataKeyError),
     /// The command could not be proposed.
-    #[error("the log did not take the step")]
+    #[error("cannot commit the rotation step")]
     Propose(#[from] ProposeError),
     /// The replicated state rejected the step.
-    #[error("the step was refused: {0}")]
+    #[error("the rotation step was rejected: {0}")]
     Refused(String),
     /// There is no cluster yet.
-    #[error("the cluster is not initialised")]
+    #[error("the cluster is not initialized")]
     NotInitialized,
 }
 
@@ -221,7 +221,7 @@ impl StepAttempt {
             Err(error) => {
                 let pause = self.backoff.next_delay(draw_u64(entropy));
                 self.not_before = Instant::now().checked_add(pause);
-                tracing::debug!(error = %describe_with_causes(error), ?pause, "tried again later");
+                tracing::debug!(error = %describe_with_causes(error), ?pause, "the rotation step failed; retrying later");
             }
         }
     }
@@ -280,25 +280,25 @@ impl RotationJob {
             Ok(()) => {
                 match step {
                     RotationStep::DataKey(step) => {
-                        tracing::info!(?step, "the data key is being replaced")
+                        tracing::info!(?step, "rotating the data key")
                     }
                     RotationStep::TrustDomainKey => {
-                        tracing::info!("the trust-domain key is being replaced")
+                        tracing::info!("rotating the trust-domain key")
                     }
-                    step => tracing::info!(?step, "authority moved"),
+                    step => tracing::info!(?step, "authority rotation advanced"),
                 }
                 self.loop_waker.wake();
             }
             // Warn only once: the step is retried every few seconds, possibly for hours.
             Err(error) if attempt.backoff.consecutive_failures() > 1 => {
-                tracing::debug!(?step, error = %describe_with_causes(&error), "an authority is not rotated yet");
+                tracing::debug!(?step, error = %describe_with_causes(&error), "cannot rotate an authority yet");
             }
             Err(error) => {
                 tracing::warn!(
                     ?step,
                     error = %describe_with_causes(&error),
-                    "an authority could not be rotated, and it is tried again: `mintmark authority list` shows until \
-                     when there is time, `mintmark cluster status` what the servers lack"
+                    "failed to rotate an authority; retrying. `mintmark authority list` shows the deadline, and \
+                     `mintmark cluster status` shows the state of the servers"
                 );
             }
         }
@@ -439,7 +439,7 @@ impl RotationJob {
         }
         let body = command::Body::PruneExpired(PruneExpired {});
         if let Err(error) = self.propose(body, self.actor()).await {
-            tracing::debug!(error = %describe_with_causes(&error), "nothing was pruned");
+            tracing::debug!(error = %describe_with_causes(&error), "failed to prune expired records");
         }
         Instant::now()
     }

@@ -18,9 +18,9 @@ use crate::vault::keyring::{Keyring, KeyringError, SealedTrustDomainKey};
 /// An error signing a statement.
 #[derive(Debug, Error)]
 pub enum MakeStatementError {
-    #[error("the trust-domain key cannot be opened")]
+    #[error("cannot decrypt the trust-domain key")]
     Keyring(#[from] KeyringError),
-    #[error("the statement cannot be signed")]
+    #[error("cannot sign the statement")]
     Sign(#[from] StatementError),
 }
 

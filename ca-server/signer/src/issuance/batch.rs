@@ -118,7 +118,7 @@ pub enum CommitError {
     #[error("refused: {detail}")]
     Refused { kind: Refusal, detail: String },
     /// The command was not accepted by the log, or its outcome is unknown.
-    #[error("the cluster did not take the request")]
+    #[error("the cluster did not accept the request")]
     Propose(#[source] ProposeError),
     /// The queue is full, or the intent has waited too long. It was not logged.
     #[error(transparent)]
@@ -127,7 +127,7 @@ pub enum CommitError {
     #[error("the server is shutting down")]
     ShuttingDown,
     /// The result does not fit the command.
-    #[error("the replicated state gave {result_count} results for {intent_count} intents")]
+    #[error("the state machine returned {result_count} results for {intent_count} intents")]
     ResultCountMismatch {
         /// Intents in the command.
         intent_count: usize,

@@ -38,21 +38,23 @@ const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 /// The reason that a committed SVID was not released. Its audit event remains.
 #[derive(Debug, Clone, Error)]
 pub enum ReleaseError {
-    #[error("the quorum has not answered for {}", .0.map_or_else(|| "long".to_owned(), |age| format!("{} ms", age.as_millis())))]
+    #[error("no response from a quorum for {}", .0.map_or_else(|| "long".to_owned(), |age| format!("{} ms", age.as_millis())))]
     NoRecentQuorumContact(Option<Duration>),
-    #[error("{} ms passed since the intent was accepted", .0.as_millis())]
+    #[error("{} ms have passed since the intent was accepted", .0.as_millis())]
     AcceptedIntentTooOld(Duration),
     #[error("this server's clock is {0}, so it does not sign")]
     ClockSkew(ClockOffset),
-    #[error("this server's clock is not compared with the voters' yet, so it does not sign")]
+    #[error(
+        "this server's clock has not been checked against the voters' clocks yet, so it does not sign"
+    )]
     ClockUnknown,
     /// The subject was denied, or the authority can no longer sign.
     #[error("{0}")]
     DeniedAfterCommit(&'static str),
-    #[error("the authority's key does not sign: {0}")]
+    #[error("signing with the authority's key failed: {0}")]
     Sign(String),
     /// The signed SVID differs from the intent or does not verify.
-    #[error("the signed SVID does not pass verification: {0}")]
+    #[error("the signed SVID failed verification: {0}")]
     SelfCheck(String),
 }
 
@@ -141,7 +143,7 @@ pub(super) fn check_still_allowed<P: PreparedSvid>(
 fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), ReleaseError> {
     let denied = |why| Err(ReleaseError::DeniedAfterCommit(why));
     let Some(authority) = state.authority(&intent.authority_id) else {
-        return denied("the authority is gone");
+        return denied("the authority no longer exists");
     };
     // An authority that was just replaced may still sign intents accepted earlier.
     let signs = matches!(
@@ -149,7 +151,7 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
         AuthorityState::Active | AuthorityState::Old
     );
     if authority.tainted || !signs {
-        return denied("the authority no longer signs");
+        return denied("the authority is no longer active");
     }
     let in_good_standing = |agent: &str| {
         let id = SpiffeId::parse(agent).ok()?;
@@ -165,13 +167,13 @@ fn check_subject(intent: &Intent, state: &State, now: Timestamp) -> Result<(), R
                 return denied("the agent was banned or evicted");
             };
             if entry.spiffe_id.as_str() != intent.spiffe_id {
-                return denied("the entry gives another identity");
+                return denied("the entry has a different SPIFFE ID");
             }
             if !state.is_authorized(&agent, entry, now) {
-                return denied("the entry is no longer under the agent");
+                return denied("the agent is no longer authorized for the entry");
             }
             if !state.is_still_delegated(intent, now) {
-                return denied("the person no longer lets the workload act for them");
+                return denied("the user's delegation to the workload has ended");
             }
         }
         Some(intent::Subject::Agent(agent)) => {
@@ -220,7 +222,7 @@ pub(super) fn sign_x509(
     let wrong = |what: &str| ReleaseError::SelfCheck(what.to_owned());
     // Signing reads the certificate back, and compares it with this hash.
     if prepared.tbs.svid_hash().as_slice() != prepared.intent.svid_hash {
-        return Err(wrong("its hash is not the one agreed on"));
+        return Err(wrong("its hash does not match the committed hash"));
     }
     let der = prepared
         .tbs
@@ -236,10 +238,10 @@ pub(super) fn sign_x509(
         .verify(&all, now, Usage::Either)
         .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
     if verified.spiffe_id != prepared.spiffe_id || verified.serial != prepared.serial.to_string() {
-        return Err(wrong("it names another identity or serial number"));
+        return Err(wrong("it has a different SPIFFE ID or serial number"));
     }
     if verified.public_key_spki != prepared.public_key_spki {
-        return Err(wrong("it holds another key"));
+        return Err(wrong("it has a different public key"));
     }
     Ok(SignedX509 {
         chain,
@@ -271,7 +273,7 @@ pub(super) fn sign_jwt(
         .map_err(|error| ReleaseError::Sign(error.to_string()))?;
     if prepared.signing_input.svid_hash().as_slice() != prepared.intent.svid_hash {
         return Err(ReleaseError::SelfCheck(
-            "its hash is not the one agreed on".to_owned(),
+            "its hash does not match the committed hash".to_owned(),
         ));
     }
     let claims = prepared.claims;
@@ -286,7 +288,7 @@ pub(super) fn sign_jwt(
     .map_err(|error| ReleaseError::SelfCheck(error.to_string()))?;
     if verified.spiffe_id != claims.spiffe_id {
         return Err(ReleaseError::SelfCheck(
-            "it names another identity".to_owned(),
+            "it has a different SPIFFE ID".to_owned(),
         ));
     }
     Ok(SignedJwt {

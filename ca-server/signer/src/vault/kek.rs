@@ -119,7 +119,7 @@ pub enum KekError {
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: io::Error },
     /// The key file does not hold 32 bytes.
-    #[error("{} holds neither 32 bytes nor 64 hexadecimal digits", path.display())]
+    #[error("{} must contain 32 bytes or 64 hexadecimal digits", path.display())]
     WrongKeyLength { path: PathBuf },
     /// The key file is readable by users other than its owner.
     #[error("{} has mode {mode:o}; a secret must be readable by its owner only: chmod 600 it", path.display())]
@@ -152,7 +152,7 @@ pub enum KekError {
     },
     #[error("the configuration has no table under `kek.services`")]
     NoServices,
-    #[error("the local key or passphrase that `kek` names is missing")]
+    #[error("the local key or passphrase configured in `kek` is missing")]
     NoLocalKey,
     #[error("the cryptographic library failed")]
     Crypto,

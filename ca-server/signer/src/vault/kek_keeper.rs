@@ -230,7 +230,7 @@ impl VaultState {
     fn record_unwrap(&mut self, name: &str, pair: VaultKeyPair, now_ms: i64) -> bool {
         if let Some(copy) = self.copy_health(name) {
             if copy.failing_since_ms > 0 {
-                tracing::info!(service = name, "the key service works again");
+                tracing::info!(service = name, "the key service has recovered");
             }
             *copy = KekCopy {
                 service: name.to_owned(),

@@ -28,7 +28,7 @@ const AUTHORITY_RECORD_PREFIX: &str = "authority-";
 /// An error loading or using a key.
 #[derive(Debug, Error)]
 pub enum KeyringError {
-    #[error("the key cannot be read from the vault")]
+    #[error("cannot read the key from the vault")]
     Vault(#[from] VaultError),
     #[error("vault record {name} does not exist")]
     NoRecord { name: String },
@@ -45,15 +45,15 @@ pub enum KeyringError {
     #[error(transparent)]
     Wrap(#[from] WrapError),
     /// The decrypted record is not a valid key.
-    #[error("vault record {name} holds no usable key")]
+    #[error("vault record {name} does not contain a valid key")]
     UnusableKey { name: String, source: KeyError },
     /// The decrypted record is not a valid log key.
-    #[error("the log key cannot be used")]
+    #[error("cannot use the log key")]
     LogKey(#[source] SignError),
     /// The trust-domain key or its certificate is invalid.
-    #[error("the trust-domain key cannot be used")]
+    #[error("cannot use the trust-domain key")]
     TrustDomainKey(#[from] TrustDomainKeyError),
-    #[error("the cluster is not initialised")]
+    #[error("the cluster is not initialized")]
     NotInitialized,
 }
 

@@ -24,9 +24,9 @@ pub enum SealError {
     #[error("a sealed record is shorter than a nonce and a tag")]
     Truncated,
     /// Authentication failed: the key or context is wrong, or the data was modified.
-    #[error("a sealed record cannot be decrypted with this key and name")]
+    #[error("cannot decrypt a sealed record with this key and name")]
     NotAuthentic,
-    #[error("the cipher refused to seal")]
+    #[error("encryption failed")]
     EncryptionFailed,
 }
 

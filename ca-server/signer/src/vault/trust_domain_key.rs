@@ -30,21 +30,21 @@ pub(crate) const TRUST_DOMAIN_KEY_RECORD: &str = "trust-domain-key";
 #[derive(Debug, Error)]
 pub enum TrustDomainKeyError {
     /// A key could not be generated, read or used.
-    #[error("the trust-domain key cannot be used")]
+    #[error("cannot use the trust-domain key")]
     Key(#[source] KeyError),
-    #[error("the certificate of the trust-domain key cannot be made")]
+    #[error("cannot create the certificate of the trust-domain key")]
     SelfSign(#[source] SelfSignError),
-    #[error("the certificate of the trust-domain key cannot be read")]
+    #[error("cannot parse the certificate of the trust-domain key")]
     Certificate(#[source] CaCertificateError),
     /// A peer certificate violates the certificate profile.
-    #[error("the peer certificate breaks a rule")]
+    #[error("the peer certificate is invalid")]
     Profile(#[source] ProfileError),
-    #[error("the peer certificate cannot be signed")]
+    #[error("cannot sign the peer certificate")]
     Sign(#[source] SignError),
-    #[error("the certificate of server {0} cannot be read")]
+    #[error("cannot parse the certificate of server {0}")]
     UnreadablePeerCertificate(u64),
     /// The key lacks its ML-DSA-65 half.
-    #[error("the trust-domain key lacks its alternative half")]
+    #[error("the trust-domain key has no alternative (ML-DSA) key")]
     NotHybrid,
 }
 

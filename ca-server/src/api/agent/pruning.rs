@@ -58,7 +58,7 @@ pub async fn prune_terminated_agents(
                 let method = attestor.method();
                 tracing::warn!(method, error, "cannot check for terminated VMs");
                 failure = Some(format!(
-                    "agents of terminated VMs may stay listed, because {method} cannot check for them: {error}"
+                    "agents of terminated VMs may remain listed, because {method} cannot check for them: {error}"
                 ));
             }
         }
@@ -104,7 +104,7 @@ async fn prune(
         // The next round finds the same agents again.
         match consensus.propose(body, actor, None).await {
             Ok(_) => tracing::info!(count, "evicted the agents of terminated VMs"),
-            Err(error) => tracing::debug!(%error, "agents of terminated VMs are not evicted yet"),
+            Err(error) => tracing::debug!(%error, "cannot evict the agents of terminated VMs yet"),
         }
     }
     outcome

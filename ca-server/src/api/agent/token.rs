@@ -42,7 +42,7 @@ impl NewJoinToken {
             Ok(seconds) => Duration::from_secs(seconds),
         };
         if ttl > TOKEN_TTL_MAX {
-            return Err(ApiError::invalid("ttl", "is more than 30 days"));
+            return Err(ApiError::invalid("ttl", "must be at most 30 days"));
         }
         let value = match request.token.as_str() {
             "" => draw_token(entropy),
@@ -50,7 +50,7 @@ impl NewJoinToken {
         };
         // Entries use this prefix for agents that have not joined yet.
         if value.starts_with(PENDING_AGENT_PREFIX) {
-            let problem = format!("must not begin with {PENDING_AGENT_PREFIX}");
+            let problem = format!("must not start with {PENDING_AGENT_PREFIX}");
             return Err(ApiError::invalid("token", problem));
         }
         // The token becomes part of a SPIFFE ID.

@@ -233,7 +233,10 @@ async fn two_people_taint_an_authority_from_afar() {
     };
     let id = needed(&call(None).await.unwrap_err());
     let own = place.approve(&id, &grace).await.unwrap_err();
-    assert!(own.message().contains("you asked for this"), "{own}");
+    assert!(
+        own.message().contains("cannot approve your own request"),
+        "{own}"
+    );
     assert_eq!(needed(&call(Some(&id)).await.unwrap_err()), id);
     let done = place.approve(&id, &ada).await.unwrap();
     assert_eq!(done.state(), RequestState::Done);
@@ -530,7 +533,10 @@ async fn the_id_of_another_request_does_not_make_an_authority_an_old_one() {
         request_with_chain(asked, &grace.chain),
     ));
     let refused = taint.await.unwrap_err();
-    assert!(refused.message().contains("is not an old one"), "{refused}");
+    assert!(
+        refused.message().contains("is not an old authority"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

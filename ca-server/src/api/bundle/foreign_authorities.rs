@@ -26,7 +26,7 @@ pub(super) async fn append(
     if !request.wit_authorities.is_empty() {
         return Err(ApiError::invalid(
             "wit_authorities",
-            "cannot be added: there are no WIT-SVIDs here",
+            "cannot be added: WIT-SVIDs are not supported",
         ));
     }
     let mut offered = Vec::new();
@@ -47,7 +47,7 @@ pub(super) async fn append(
     if offered.is_empty() {
         return Err(ApiError::invalid(
             "x509_authorities",
-            "names nothing to add",
+            "contains nothing to add",
         ));
     }
     let now = guard.host.clock.now();

@@ -109,7 +109,7 @@ pub async fn confirm_restore(
         return Err(ApiError::Refused {
             kind: Refusal::Conflict,
             detail:
-                "there is nothing to confirm: no agent remembers a later state than the cluster has"
+                "there is nothing to confirm: no agent has reported a newer state than the cluster's"
                     .to_owned(),
         });
     };

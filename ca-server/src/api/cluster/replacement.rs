@@ -26,7 +26,7 @@ impl ReplacementRequest {
     /// If a kind is not supported.
     pub fn new(kinds: Vec<AuthorityKind>, keep_old: bool) -> Result<Self, ApiError> {
         if kinds.iter().any(|kind| !ROTATED_KINDS.contains(kind)) {
-            return Err(ApiError::invalid("kinds", "has one that is not offered"));
+            return Err(ApiError::invalid("kinds", "contains an unsupported kind"));
         }
         let named = |kind: &AuthorityKind| kinds.is_empty() || kinds.contains(kind);
         Ok(Self {

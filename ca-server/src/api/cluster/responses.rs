@@ -318,7 +318,10 @@ impl ExplainQuery {
             }
         };
         if id.is_none() && selectors.is_empty() {
-            return Err(ApiError::invalid("spiffe_id", "or selectors must be given"));
+            return Err(ApiError::invalid(
+                "spiffe_id",
+                "or selectors must be specified",
+            ));
         }
         Ok(Self {
             spiffe_id: id,

@@ -238,7 +238,7 @@ async fn settings_that_do_not_fit_together_are_refused_with_what_would_fit() {
                 jwt_issuer: Some("two\nlines".into()),
                 ..none()
             },
-            "jwt_issuer is not a text",
+            "jwt_issuer must be printable text",
         ),
         (
             wire::ChangeSettingsRequest {

@@ -152,7 +152,7 @@ fn domains(
     if asked.is_empty() {
         return Err(ApiError::invalid(
             "by_federates_with",
-            "names no trust domain",
+            "must contain at least one trust domain",
         ));
     }
     Ok((SetMatch::from_wire(wire.r#match)?, asked))

@@ -51,7 +51,7 @@ pub(super) fn sync_authorized_entries(
         let first = requests.next().await.transpose()?;
         let first = first.ok_or_else(|| ApiError::invalid("request", "is missing"))?;
         if !first.ids.is_empty() {
-            Err(ApiError::invalid("ids", "are for later messages"))?;
+            Err(ApiError::invalid("ids", "are not allowed in the first message"))?;
         }
         let mask = first.output_mask;
         // The slot is held until the agent has read the response, which limits it to one response at a time.
@@ -67,7 +67,7 @@ pub(super) fn sync_authorized_entries(
         drop(slot);
         while let Some(request) = requests.next().await.transpose()? {
             if request.output_mask.is_some() {
-                Err(ApiError::invalid("output_mask", "is for the first message"))?;
+                Err(ApiError::invalid("output_mask", "is allowed only in the first message"))?;
             }
             let mut slot = guard.acquire_query_slot(&caller).await;
             guard.check_fresh()?;

@@ -153,13 +153,13 @@ async fn a_job_gets_svids_for_its_token_once() {
     let other = KeyPair::generate().unwrap();
     let refused = place.exchange(&other, &token, |_| {}).await.unwrap_err();
     assert!(refused.message().contains("MM-1381"), "{refused}");
-    assert!(refused.message().contains("exchanged already"), "{refused}");
+    assert!(refused.message().contains("already exchanged"), "{refused}");
     // The same token with another signature is the same token.
     let (signed, _) = token.rsplit_once('.').unwrap();
     let resigned = place.provider.behaviour().signer.sign_again(signed);
     assert_ne!(resigned, token);
     let refused = place.exchange(&other, &resigned, |_| {}).await.unwrap_err();
-    assert!(refused.message().contains("exchanged already"), "{refused}");
+    assert!(refused.message().contains("already exchanged"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +303,7 @@ async fn an_issuer_that_could_never_be_used_is_not_added() {
             .await
             .contains("audience")
     );
-    assert!(refused(|_| {}).await.contains("exists already"));
+    assert!(refused(|_| {}).await.contains("already exists"));
     let listed = place
         .service
         .list_issuers(local_request(wire::ListIssuersRequest {}));

@@ -51,10 +51,11 @@ impl MintmarkAgentService {
         match self.begin_next_epoch().await {
             Ok(epoch) => tracing::warn!(
                 epoch,
-                "agents know another epoch with the number of this one, from an earlier restore: the next one has begun"
+                "agents reported a different epoch with the same number, from an earlier restore; started the \
+                 next epoch"
             ),
             // Another server may have just done the same.
-            Err(error) => tracing::debug!(%error, "no other epoch begins"),
+            Err(error) => tracing::debug!(%error, "cannot start the next epoch"),
         }
     }
 

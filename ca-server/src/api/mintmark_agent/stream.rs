@@ -307,7 +307,7 @@ fn note(
         }
         _ => Err(ApiError::invalid(
             "body",
-            "is neither expected nor known here",
+            "is an unexpected or unknown message",
         )),
     }
 }

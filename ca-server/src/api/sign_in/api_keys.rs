@@ -25,7 +25,7 @@ fn draw(
 ) -> Result<(ApiKeySecret, HashedSecret), ApiError> {
     let life = Duration::from_secs(life_seconds);
     if life.is_zero() || life > SECRET_LIFETIME_MAX {
-        let problem = "must be given, and at most 90 days";
+        let problem = "is required, and must be at most 90 days";
         return Err(ApiError::invalid("life_seconds", problem));
     }
     let secret = ApiKeySecret::generate(id, &*guard.host.entropy);

@@ -35,7 +35,7 @@ pub async fn save_operator_name(
             .await
     };
     if let Err(error) = save.await {
-        tracing::warn!(%error, "the name of an operator is not kept");
+        tracing::warn!(%error, "cannot store an operator's name");
     }
 }
 

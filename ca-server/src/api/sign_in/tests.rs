@@ -626,7 +626,7 @@ async fn a_key_opens_what_grants_say_until_it_ends_or_is_revoked() {
     place.by_key(&made.key).await.unwrap();
     place.by_key(&next.key).await.unwrap();
     let said = refused(rotate(0).await, "MM-1206");
-    assert!(said.contains("two secrets"), "{said}");
+    assert!(said.contains("; the older one "), "{said}");
     pass(60 * MINUTE).await;
     refused(place.by_key(&made.key).await, "MM-1354");
     let session = place.by_key(&next.key).await.unwrap();

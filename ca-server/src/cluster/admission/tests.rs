@@ -125,7 +125,7 @@ async fn a_pod_joins_under_its_own_name_only_and_not_while_the_server_of_that_na
     let rename = command::Body::AdmitServer(rename);
     cluster.server.apply(rename).await;
     let second = cluster.join(14, "ca-server-0", "ca-server-0").await;
-    assert!(second.unwrap_err().contains("still runs"));
+    assert!(second.unwrap_err().contains("is still running"));
     assert_eq!(consensus.read(|state| state.servers().count()), 2);
 }
 

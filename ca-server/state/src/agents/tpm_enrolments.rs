@@ -49,7 +49,7 @@ fn check_enrolment(enrolment: &TpmEnrolment) -> Decision<[u8; 32]> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if enrolment.name.len() > NAME_MAX || !enrolment.name.chars().all(is_plain) {
         return Err(CommandRefusal::invalid(format!(
-            "the name of a TPM has at most {NAME_MAX} letters, digits and -._"
+            "a TPM name must be at most {NAME_MAX} letters, digits and -._"
         )));
     }
     parse_sha256("ek_sha256", &enrolment.ek_sha256)

@@ -146,7 +146,7 @@ impl State {
         let known = self.authorities.foreign().count();
         if known.saturating_add(new.len()) > FOREIGN_AUTHORITIES_MAX {
             return Err(CommandRefusal::invalid(format!(
-                "there would be more than {FOREIGN_AUTHORITIES_MAX} authorities of others in the bundle"
+                "the bundle would contain more than {FOREIGN_AUTHORITIES_MAX} foreign authorities"
             )));
         }
         for authority in &new {

@@ -172,7 +172,7 @@ impl ReplicatedCommand for RequestAuthority {
         }
         if state.may_data_key_be_exposed() {
             return Err(conflict(
-                "the data key is being replaced: retry in a few seconds",
+                "the data key is being rotated: retry in a few seconds",
             ));
         }
         let now_ms = context.now.unix_millis();

@@ -110,7 +110,9 @@ impl State {
         let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
             // Another leader recorded these first, or this one read leaves that were never committed.
-            return Err(CommandRefusal::invalid("the leaves were read already"));
+            return Err(CommandRefusal::invalid(
+                "these audit events were already processed",
+            ));
         }
         self.detection.next_leaf = body.next_leaf;
         for finding in &body.findings {

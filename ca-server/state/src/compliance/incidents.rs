@@ -137,7 +137,7 @@ impl State {
         let latest = context.now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX);
         if asked.aware_at_ms <= 0 || asked.aware_at_ms > latest.unix_millis() {
             return Err(CommandRefusal::invalid(
-                "aware_at must be when somebody noticed the incident, and not in the future",
+                "aware_at must be the time when the incident was detected, and must not be in the future",
             ));
         }
         let duties = checked_duties(&asked)?;
@@ -225,7 +225,7 @@ impl State {
 fn check_text(text: &str) -> Decision<()> {
     if text.trim().is_empty() || text.len() > INCIDENT_TEXT_MAX || text.contains(char::is_control) {
         let detail =
-            format!("a text of an incident is one line of at most {INCIDENT_TEXT_MAX} bytes");
+            format!("incident text must be a single line of at most {INCIDENT_TEXT_MAX} bytes");
         return Err(CommandRefusal::invalid(detail));
     }
     Ok(())
@@ -239,7 +239,7 @@ fn checked_duties(incident: &Incident) -> Decision<Vec<IncidentDuty>> {
         if NotificationDuty::from_name(&asked.name).is_none() || !is_new {
             let names = NotificationDuty::ALL.map(NotificationDuty::name).join(", ");
             return Err(CommandRefusal::invalid(format!(
-                "the duties are {names}, each once"
+                "duties must be among {names}, without duplicates"
             )));
         }
         if asked.due_at_ms <= incident.aware_at_ms {

@@ -90,7 +90,7 @@ impl Needs {
             Self::NoRole => {
                 return Err(CommandRefusal::new(
                     Refusal::OutOfRole,
-                    "no role allows this",
+                    "no role permits this action",
                 ));
             }
             Self::InAnyScope(permission) => !roles.scopes_for(permission).is_nowhere(),
@@ -99,7 +99,7 @@ impl Needs {
         if is_allowed {
             return Ok(());
         }
-        let detail = "the caller has no role that allows this";
+        let detail = "the caller has no role that permits this action";
         Err(CommandRefusal::new(Refusal::OutOfRole, detail))
     }
 }
@@ -306,7 +306,7 @@ impl State {
             Kind::Local => Ok(()),
             Kind::Operator => rules.permission.check(&context.roles),
             _ => {
-                let detail = "the caller may not do this";
+                let detail = "the caller is not authorized for this action";
                 Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
             }
         }

@@ -88,7 +88,7 @@ pub enum Event {
 
 /// Events after the asked position are no longer all remembered: send everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("events since that position are no longer remembered")]
+#[error("events since that position are no longer retained")]
 pub struct EventsDropped;
 
 /// A bounded history. Items are numbered consecutively.

@@ -45,13 +45,15 @@ const ENTRIES_KEY: u8 = 8 << 3 | 2;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The bytes are not a snapshot message.
-    #[error("the snapshot is not a protobuf message")]
+    #[error("the snapshot is not a valid protobuf message")]
     InvalidEncoding(#[source] prost::DecodeError),
     /// The snapshot has a format that this build does not support.
-    #[error("the snapshot has format version {0}, this build reads up to {FORMAT_NEWEST}")]
+    #[error(
+        "the snapshot has format version {0}, but this version supports only up to {FORMAT_NEWEST}"
+    )]
     UnsupportedVersion(u32),
     /// A record violates an invariant of the state.
-    #[error("the snapshot holds an impossible {0}")]
+    #[error("the snapshot contains an invalid {0}")]
     InvalidRecord(&'static str),
 }
 

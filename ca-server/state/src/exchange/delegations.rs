@@ -201,7 +201,7 @@ impl State {
         };
         if until <= context.now {
             return Err(CommandRefusal::invalid(
-                "the delegation would have ended already",
+                "the delegation's expiry is in the past",
             ));
         }
         Ok(Delegation {
@@ -363,7 +363,7 @@ impl State {
             return Ok(());
         }
         let person = &intent.on_behalf_of;
-        let detail = format!("{person} does not let {program} act for them at this service");
+        let detail = format!("{person} has not delegated to {program} for this service");
         Err(CommandRefusal::new(Refusal::NotAuthorized, detail))
     }
 

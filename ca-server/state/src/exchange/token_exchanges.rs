@@ -292,7 +292,7 @@ impl State {
         }
         if expires.since(issued) > TOKEN_LIFETIME_MAX || expires.since(now) > TOKEN_LIFETIME_MAX {
             return Err(CommandRefusal::invalid(
-                "a token that counts lives for a day at most",
+                "the token's lifetime must not exceed one day",
             ));
         }
         let began = self.epochs.rebirth.as_ref().map(|one| one.began_at_ms);
@@ -334,7 +334,7 @@ impl State {
         let entry = self.entry_at_revision(token.entry_id.as_str(), token.entry_revision, now)?;
         self.require_token_issuer(entry.parent_id.token_issuer().unwrap_or_default())?;
         if intent.kind() == Kind::X509 && intent.spki_sha256 != token.key_sha256 {
-            let detail = "the token was exchanged for another key";
+            let detail = "the token was exchanged for a different key";
             return Err(CommandRefusal::new(Refusal::NotAuthorized, detail));
         }
         self.check_witness_quorum_for_entry(now, &entry.id)?;

@@ -161,7 +161,10 @@ fn the_last_approval_carries_the_action_out() {
     let refused = place
         .cluster
         .refuse(alice, taint(), Refusal::ApprovalNeeded);
-    assert_eq!(refused.detail, "somebody else has to approve this first");
+    assert_eq!(
+        refused.detail,
+        "this action requires approval by another operator"
+    );
     place.ask(ALICE, 1, taint());
     place.refuse_approval(ALICE, 1, Refusal::OutOfRole);
     place.approve(CAROL, 1);

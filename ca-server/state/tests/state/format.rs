@@ -376,7 +376,7 @@ fn refusals_are_stored_as_text_by_format_4_and_without_words_by_format_5() {
         assert_eq!((&again.detail, &again.items), (&first.detail, &first.items));
     }
     assert_eq!(answers[7].detail, none);
-    assert_eq!(answers[6].items[0].detail, "entry web exists already");
+    assert_eq!(answers[6].items[0].detail, "entry web already exists");
 
     // A server may restart from a checkpoint anywhere in between.
     for restart in 0..=log.len() {

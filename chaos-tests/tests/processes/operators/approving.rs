@@ -82,7 +82,7 @@ async fn a_command_continues_when_somebody_else_has_approved_it() {
     grace.run_refused(
         &[&approve[..], &["--yes"]].concat(),
         4,
-        &["you asked for this"],
+        &["cannot approve your own request"],
     );
     let done = ada.json(&[&approve[..], &["--yes"]].concat());
     assert_eq!(done["state"], "done");

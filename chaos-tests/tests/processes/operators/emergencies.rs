@@ -46,7 +46,7 @@ async fn a_lone_operator_waits_for_a_delay_or_has_an_emergency_confirmed_later()
         "--no-emergencies",
     ]);
     let forbidden = grant_to("oidc:group:late", &["--until", "1h", "--emergency", REASON]);
-    grace.run_refused(&forbidden, 4, &["also in an emergency"]);
+    grace.run_refused(&forbidden, 4, &["even in an emergency"]);
     assert!(!has_grant(&grace, "oidc:group:late"));
 }
 
@@ -115,7 +115,7 @@ fn stop_a_delayed_action(grace: &RemoteUser) {
 fn act_in_an_emergency(grace: &RemoteUser) -> String {
     let who = "oidc:group:responders";
     let for_good = grant_to(who, &["--emergency", REASON]);
-    grace.run_refused(&for_good, 4, &["an emergency cannot do this"]);
+    grace.run_refused(&for_good, 4, &["not allowed as an emergency"]);
     assert!(!has_grant(grace, who));
     let granted = grace.json(&grant_to(who, &["--until", "1h", "--emergency", REASON]));
     assert_eq!(granted["state"], "active");
@@ -134,7 +134,7 @@ fn act_in_an_emergency(grace: &RemoteUser) -> String {
     let text = shown_text(grace, id);
     assert!(text.contains("to be confirmed"), "{text}");
     let own = ["request", "approve", id, "--yes"];
-    grace.run_refused(&own, 4, &["you asked for this"]);
+    grace.run_refused(&own, 4, &["cannot approve your own request"]);
     id.to_owned()
 }
 

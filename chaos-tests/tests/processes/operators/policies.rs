@@ -81,7 +81,7 @@ async fn a_policy_refuses_or_has_others_approve_and_withdrawing_goes_on() {
     grace.run_refused(
         &words(&needs_approval),
         4,
-        &["MM-1374", "approvals are off"],
+        &["MM-1374", "approvals are disabled"],
     );
     grace.json(&["governance", "approvals", "--require", "1"]);
     dev.json(&["secret", "put", "password", "--file", file]);
@@ -238,7 +238,7 @@ async fn the_policy_of_the_guide_guards_every_way_to_payments() {
         format!("entry update {id} --spiffe-id {root}/misc --dns-name client.example.org"),
     ];
     for way in &ways {
-        grace.run_refused(&words(way), 4, &["MM-1374", "approvals are off"]);
+        grace.run_refused(&words(way), 4, &["MM-1374", "approvals are disabled"]);
     }
     grace.json(&words(&create("/mine", "/web")));
     for root in ["unix:uid:0", "unix:user:root", "unix:path:/usr/bin/pay"] {

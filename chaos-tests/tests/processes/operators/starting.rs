@@ -97,7 +97,7 @@ fn another_cluster_s_data_or_keys_are_refused_and_left_alone() {
         ours,
         "server-1",
         78,
-        &["MM-1004", "another server's"],
+        &["MM-1004", "belong to another server"],
         &kept,
     );
 
@@ -114,7 +114,7 @@ fn another_cluster_s_data_or_keys_are_refused_and_left_alone() {
         ours,
         "server-1",
         78,
-        &["MM-1004", "another server's"],
+        &["MM-1004", "belong to another server"],
         &kept,
     );
 

@@ -330,7 +330,7 @@ impl Watch<'_> {
         let prepared = job.prepare(AuthorityKind::X509, cold_start, job.actor());
         let Err(error) = prepared.await else {
             if self.failure.is_some() {
-                tracing::info!("the upstream CA signs again");
+                tracing::info!("the upstream CA has recovered");
             }
             (self.retry, self.failure) = (None, None);
             return true;
@@ -451,7 +451,7 @@ fn import_reason(situation: &Situation, differs: bool) -> Option<String> {
     } else if import_due_at(newest) <= situation.now {
         "the imported authority needs a successor"
     } else {
-        "a rotation, a server removal or a restore calls for a new X.509 key"
+        "a rotation, a server removal or a restore requires a new X.509 key"
     };
     Some(format!("{reason}; {}", situation.time_left()))
 }

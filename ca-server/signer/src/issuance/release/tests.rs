@@ -216,7 +216,7 @@ async fn an_authority_that_was_tainted_after_the_acceptance_does_not_sign() {
     };
     fixture.apply(Body::TaintAuthority(taint)).await;
     let why = denied(rechecked(&fixture, &committed, in_touch()));
-    assert_eq!(why, "the authority no longer signs");
+    assert_eq!(why, "the authority is no longer active");
 }
 
 fn entry(parent: &SpiffeId, spiffe_id: &str) -> Entry {
@@ -377,9 +377,13 @@ async fn a_certificate_that_the_server_itself_would_refuse_is_not_released() {
     other_key.public_key_spki = vec![7];
     let (strange, _) = agreed(&entropy);
     for (prepared, bundles, why) in [
-        (other_hash, bundles, "its hash is not the one agreed on"),
-        (other_name, of_name, "it names another identity"),
-        (other_key, of_key, "it holds another key"),
+        (
+            other_hash,
+            bundles,
+            "its hash does not match the committed hash",
+        ),
+        (other_name, of_name, "it has a different SPIFFE ID"),
+        (other_key, of_key, "it has a different public key"),
         (strange, BundleSet::new(), ""),
     ] {
         let error = sign_x509(

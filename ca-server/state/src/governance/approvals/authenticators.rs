@@ -67,7 +67,8 @@ impl State {
             return Err(CommandRefusal::invalid(detail));
         }
         let assertion = new.assertion.as_ref();
-        let assertion = assertion.ok_or_else(|| CommandRefusal::invalid("nothing is signed"))?;
+        let assertion = assertion
+            .ok_or_else(|| CommandRefusal::invalid("the authenticator's signature is missing"))?;
         self.verify_assertion(
             assertion,
             &new.public_key,

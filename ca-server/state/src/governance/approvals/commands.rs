@@ -212,7 +212,9 @@ impl ReplicatedCommand for AllowOnce {
     }
 
     fn apply(&self, _: &mut State, _: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        Err(CommandRefusal::invalid("this stands in requests only"))
+        Err(CommandRefusal::invalid(
+            "this command is valid only in an approval request",
+        ))
     }
 }
 

@@ -90,9 +90,11 @@ impl State {
         }
         let action = decode_action(&body.action);
         let action =
-            action.ok_or_else(|| CommandRefusal::invalid("the request has no known action"))?;
+            action.ok_or_else(|| CommandRefusal::invalid("the request has an unknown action"))?;
         if !self.needs_approval(context.actor, &action) {
-            return Err(CommandRefusal::invalid("this needs no approval"));
+            return Err(CommandRefusal::invalid(
+                "this action does not require approval",
+            ));
         }
         let by_admins_only = self.check_may_request(context.actor, &action, context.now)?;
         self.check_room(&context.actor.spiffe_id)?;

@@ -60,7 +60,12 @@ impl State {
             return Ok(());
         }
         self.check_confined_federation(actor, body)?;
-        let refused = || CommandRefusal::new(Refusal::NotAuthorized, "the source may not do this");
+        let refused = || {
+            CommandRefusal::new(
+                Refusal::NotAuthorized,
+                "the source is not authorized for this action",
+            )
+        };
         match (actor.source(), body) {
             // A source that this build does not know.
             (Source::Unspecified, _) => Err(refused()),
