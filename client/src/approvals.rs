@@ -209,22 +209,21 @@ pub async fn wait_for_approval(
 fn invitation(request: &ActionRequest) -> String {
     let id = &request.id;
     let who = match (request.by_admins_only, request.approvals_needed) {
-        (true, 0 | 1) => "An admin has to approve this".to_owned(),
-        (true, count) => format!("{count} admins have to approve this"),
-        (false, 0 | 1) => "Somebody else has to approve this".to_owned(),
-        (false, count) => format!("{count} other people have to approve this"),
+        (true, 0 | 1) => "An admin must approve this".to_owned(),
+        (true, count) => format!("{count} admins must approve this"),
+        (false, 0 | 1) => "Another operator must approve this".to_owned(),
+        (false, count) => format!("{count} other operators must approve this"),
     };
     let until = match request.due_at_ms {
         0 => format!("{who} before {}", format_unix_millis(request.expires_at_ms)),
         due => format!(
-            "This is done at {}, unless somebody stops it with `mintmark request deny {id}`. To do it sooner, somebody \
-             else approves it",
+            "This runs at {} unless it is denied with `mintmark request deny {id}`. To run it sooner, another \
+             operator can approve it",
             format_unix_millis(due)
         ),
     };
     format!(
-        "{until}:\n\n  mintmark request approve {id}\n\nThis command then continues automatically. Ctrl-C ends only the command; \
-         `mintmark request deny {id}` withdraws the request."
+        "{until}:\n\n  mintmark request approve {id}\n\nThis command then continues automatically. Ctrl-C stops only the command; `mintmark request deny {id}` withdraws the request."
     )
 }
 
@@ -256,7 +255,8 @@ mod tests {
 
     #[test]
     fn the_requester_is_told_how_many_approvals_are_needed() {
-        for (approvals_needed, who) in [(1, "Somebody else has"), (2, "2 other people have")] {
+        for (approvals_needed, who) in [(1, "Another operator must"), (2, "2 other operators must")]
+        {
             let request = ActionRequest {
                 approvals_needed,
                 ..ActionRequest::default()

@@ -168,10 +168,10 @@ impl ConnectArgs {
         match id.filter(|id| self.is_identity_from_flag && id.starts_with("spiffe://")) {
             None => Ok(()),
             Some(id) => {
-                let what = format!("--identity {id} has no effect on this machine's server");
+                let what = format!("--identity {id} has no effect on the local server");
                 Err(Failure::new("MM-3004", Exit::Usage, what)
                     .with_reason("it selects your identity for a remote cluster")
-                    .with_next_step("to find something by its SPIFFE ID, use --spiffe-id"))
+                    .with_next_step("to filter by SPIFFE ID, use --spiffe-id"))
             }
         }
     }
@@ -219,7 +219,7 @@ impl ConnectArgs {
                 .unwrap_or(false)
         {
             print_note(&format!(
-                "warning: MINTMARK_DIR is {}, but the Workload API is that of the cluster in {}",
+                "warning: MINTMARK_DIR is {}, but the Workload API belongs to the cluster in {}",
                 own.display(),
                 other.display()
             ));
@@ -262,11 +262,12 @@ impl ConnectArgs {
                 .map(|one| one.display().to_string())
                 .collect();
             return Err(failure
-                .with_reason(format!("nothing runs at {}", places.join(" or ")))
+                .with_reason(format!("nothing is listening at {}", places.join(" or ")))
                 .with_next_step(format!(
-                    "if it should run on this machine, `mintmark doctor` says why it does not; or name its socket with {flag}; if \
-                     `mintmark dev` runs, paste the `export` line that it printed into this terminal; if you have no cluster \
-                     yet, `mintmark dev` starts one to try"
+                    "if it should be running on this machine, run `mintmark doctor` to find out why it is not, \
+                     or specify its socket with {flag}; if `mintmark dev` is running, paste the `export` line \
+                     that it printed into this terminal; if you have no cluster yet, start a development cluster \
+                     with `mintmark dev`"
                 )));
         }
         let advice = unreachable_advice(flag, last.as_ref().map(|(_, e)| e.kind()));
@@ -297,14 +298,18 @@ async fn first_responsive(mut channels: Vec<Channel>) -> Option<Channel> {
 
 /// Returns the advice for an unreachable daemon socket.
 fn unreachable_advice(flag: &str, error: Option<ErrorKind>) -> String {
-    let usual =
-        format!("check that it runs and that you may open its socket, or name another with {flag}");
+    let usual = format!(
+        "check that it is running and that you have permission to open its socket, or specify another \
+             socket with {flag}"
+    );
     let nothing_listens = matches!(
         error,
         Some(ErrorKind::NotFound | ErrorKind::ConnectionRefused)
     );
     if nothing_listens {
-        format!("{usual}; if you have no cluster yet, `mintmark dev` starts one to try")
+        format!(
+            "{usual}; if you have no cluster yet, start a development cluster with `mintmark dev`"
+        )
     } else {
         usual
     }
@@ -322,7 +327,7 @@ fn missing_endpoints_error(
         && host.disk.exists(&root.join(SPEC_FILE)).unwrap_or(false)
     {
         let what = format!(
-            "the development cluster in {} does not run",
+            "the development cluster in {} is not running",
             directory.display()
         );
         return failed(what).with_next_step(format!("start it: {}", start_command(&root)));
@@ -332,18 +337,21 @@ fn missing_endpoints_error(
         Some(why) => {
             return failed(what)
                 .with_reason(why)
-                .with_next_step("save that file with Unix line ends");
+                .with_next_step("save that file with Unix line endings");
         }
         None => failed(what).with_cause(cause),
     };
-    failure.with_next_step("if `mintmark dev` runs, paste the `export` line that it printed into this terminal; if not, start it")
+    failure.with_next_step(
+        "if `mintmark dev` is running, paste the `export` line that it printed into this terminal; \
+         otherwise, start it",
+    )
 }
 
 /// Returns a hint if a path ends in a carriage return, as when a shell reads it from a file with Windows line endings.
 fn stray_line_end(path: &Path) -> Option<&'static str> {
     let ends = path.as_os_str().as_encoded_bytes().ends_with(b"\r");
     ends.then_some(
-        "the path ends with a carriage return: the file that it comes from has Windows line ends",
+        "the path ends with a carriage return: it was read from a file with Windows line endings",
     )
 }
 
@@ -398,7 +406,7 @@ pub async fn with_waiting_notice<T>(call: impl Future<Output = T>) -> T {
         return answer;
     }
     print_note(&format!(
-        "no answer yet; waiting for up to {} s",
+        "no response yet; waiting up to {} s",
         REQUEST_TIMEOUT.as_secs()
     ));
     call.await
@@ -415,7 +423,7 @@ pub async fn send_request<T>(
         Err(_) => Err(Failure::from_status(
             operation,
             &tonic::Status::deadline_exceeded(format!(
-                "no answer within {} s",
+                "no response within {} s",
                 REQUEST_TIMEOUT.as_secs()
             )),
         )),

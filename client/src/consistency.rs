@@ -75,8 +75,8 @@ impl Consistency {
             return failure;
         }
         failure.with_next_step(
-            "no quorum confirms that this server is up to date: ask another one with --server-socket, \
-             or accept what this one has with `--consistency local`",
+            "cannot confirm with a quorum that this server is up to date: query another server with \
+             --server-socket, or accept possibly stale data with `--consistency local`",
         )
     }
 }

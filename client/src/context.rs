@@ -128,7 +128,7 @@ impl ClientContext {
 /// Decodes the content of a file as text.
 pub fn decode_text<'a>(path: &Path, content: &'a [u8]) -> Result<Cow<'a, str>, Failure> {
     text::decode_text(content).map_err(|e| {
-        let what = format!("{} is not a text", path.display());
+        let what = format!("{} is not valid UTF-8", path.display());
         Failure::new("MM-3003", Exit::Usage, what)
             .with_cause(&e)
             .with_next_step("save the file as UTF-8, then repeat the command")

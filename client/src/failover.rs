@@ -50,7 +50,7 @@ pub async fn is_serving(channel: Channel) -> Result<bool, Status> {
     let mut client = HealthClient::new(channel);
     let response = client.check(HealthCheckRequest::default());
     let response = tokio::time::timeout(HEALTH_CHECK_TIMEOUT, response).await;
-    let response = response.map_err(|_| Status::deadline_exceeded("no answer in time"))??;
+    let response = response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
     Ok(response.into_inner().status() == ServingStatus::Serving)
 }
 

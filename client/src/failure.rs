@@ -195,7 +195,8 @@ impl Failure {
         });
         if exit == Exit::Timeout {
             failure.next_step = Some(
-                "if it changes something, check first whether it did (the audit log has a leaf for every change); then try again"
+                "if the command makes a change, first check whether it took effect (the audit log records every \
+                 change); then try again"
                     .to_owned(),
             );
         }
@@ -221,7 +222,7 @@ impl std::error::Error for Failure {}
 /// The error for an incomplete or malformed server response.
 pub fn invalid_response_error(message: impl Into<String>) -> Failure {
     Failure::from_status(
-        "read the server's answer",
+        "read the server's response",
         &tonic::Status::internal(message),
     )
 }
@@ -231,7 +232,7 @@ pub fn write_error(path: &Path, cause: &dyn std::error::Error) -> Failure {
     let message = format!("cannot write {}", path.display());
     Failure::new("MM-3416", Exit::Failure, message)
         .with_cause(cause)
-        .with_next_step("check the directory's permissions and space")
+        .with_next_step("check the directory's permissions and free space")
 }
 
 #[cfg(test)]

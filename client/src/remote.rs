@@ -256,7 +256,7 @@ impl From<NoServerReached> for Failure {
 pub fn no_context_error() -> Failure {
     let what = "no context is selected";
     Failure::new("MM-3620", Exit::NotFound, what)
-        .with_next_step("name one with --context; `mintmark context invite` on a server prints the line that adds it")
+        .with_next_step("select one with --context; to add one, run the command that `mintmark context invite` prints on a server")
 }
 
 /// A server that could not be used.
@@ -280,7 +280,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
         .iter()
         .find(|one| is_server_unverified(&one.status));
     if let Some(ServerFailure { server, status, .. }) = unverified {
-        let what = format!("{server} cannot be authenticated as a server of this trust domain");
+        let what = format!("cannot authenticate {server} as a server of this trust domain");
         let failure = Failure::new("MM-3623", Exit::Unhealthy, what)
             .with_reason(describe_with_causes(status));
         return NoServerReached {
@@ -291,7 +291,7 @@ fn unreached(problems: &[ServerFailure<'_>], own: Option<&ClientIdentity>) -> No
     let turned_away = problems.iter().find(|one| one.is_turned_away());
     if let (Some(ServerFailure { server, status, .. }), Some(own)) = (turned_away, own) {
         let (id, source) = (own.svid.spiffe_id(), &own.source);
-        let what = format!("{server} does not accept {id} from {source}");
+        let what = format!("{server} rejected {id} from {source}");
         return Failure::new("MM-3625", Exit::Denied, what)
             .with_reason(describe_with_causes(status))
             .into();
@@ -308,6 +308,6 @@ fn no_answer(servers: &[(&Address, String)]) -> Failure {
     let lines: Vec<_> = lines
         .map(|(server, why)| format!("{server}: {why}"))
         .collect();
-    let failure = Failure::new("MM-3624", Exit::Unavailable, "no server can be reached");
+    let failure = Failure::new("MM-3624", Exit::Unavailable, "cannot reach any server");
     failure.with_reason(lines.join("\n"))
 }

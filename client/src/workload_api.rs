@@ -45,10 +45,10 @@ impl IdentityChoice {
             hint => format!("{} (hint `{hint}`)", one.spiffe_id),
         });
         let given: Vec<String> = given.collect();
-        let what = format!("the agent does not give this process {wanted}");
+        let what = format!("this process is not entitled to {wanted}");
         Failure::new("MM-3430", Exit::NotFound, what)
-            .with_reason(format!("it gives {}", given.join(", ")))
-            .with_next_step("choose one of these, or see the entries with `mintmark entry list`")
+            .with_reason(format!("it is entitled to {}", given.join(", ")))
+            .with_next_step("choose one of these, or list the entries with `mintmark entry list`")
     }
 }
 
@@ -67,7 +67,7 @@ pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Fai
             format!("`{address}` is not a Workload API address"),
         )
         .with_cause(&e)
-        .with_next_step("set SPIFFE_ENDPOINT_SOCKET, or give --socket unix:///path")
+        .with_next_step("set SPIFFE_ENDPOINT_SOCKET, or pass --socket unix:///path")
     })
 }
 
@@ -80,7 +80,8 @@ fn is_agent_denied(reason: &str) -> bool {
 pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
     // Suggest the UID rather than the PID: this process will have exited, and the shell is a different process.
     let uid = Uid::effective();
-    let mut ask = format!("see what this user gets, and why: mintmark explain --uid {uid}");
+    let mut ask =
+        format!("see which identities this user receives, and why: mintmark explain --uid {uid}");
     if !uid.is_root() {
         ask.push_str(" (as root, unless you started the agent yourself)");
     }
@@ -88,13 +89,14 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
         ClientError::NoAgent { .. } => (
             "MM-3410",
             Exit::Unavailable,
-            "`mintmark doctor` says whether the agent runs, and if not, why; or name its socket with --socket or \
-             SPIFFE_ENDPOINT_SOCKET; if `mintmark dev` runs, paste the `export` line that it printed into this terminal",
+            "run `mintmark doctor` to check whether the agent is running, or specify its socket with --socket or \
+             SPIFFE_ENDPOINT_SOCKET; if `mintmark dev` is running, paste the `export` line that it printed into \
+             this terminal",
         ),
         ClientError::NoIdentity(reason) if is_agent_denied(reason) => (
             "MM-3411",
             Exit::Denied,
-            "run `mintmark doctor` on this machine: it shows the command that brings the agent back",
+            "run `mintmark doctor` on this machine: it shows the command that restores the agent",
         ),
         ClientError::NoIdentity(_) => ("MM-3411", Exit::Denied, ask.as_str()),
         // The advice comes from the agent's own error code.
@@ -103,14 +105,14 @@ pub fn workload_api_failure(operation: &str, error: &ClientError) -> Failure {
         ClientError::NotLocal { .. } => (
             "MM-3401",
             Exit::Usage,
-            "run the command on the agent's machine, or name a socket of this machine with --socket",
+            "run the command on the agent's node, or specify a local socket with --socket",
         ),
-        ClientError::Invalid(_) => ("MM-3414", Exit::Usage, "see --help for what is expected"),
+        ClientError::Invalid(_) => ("MM-3414", Exit::Usage, "see --help for usage"),
         ClientError::Unsupported(_) => (
             "MM-3415",
             Exit::Failure,
-            "name the socket of the Workload API, such as unix:///run/mintmark/agent/public/api.sock: this one may be the \
-             agent's private socket",
+            "specify the Workload API socket, such as unix:///run/mintmark/agent/public/api.sock: this one may \
+             be the agent's admin socket",
         ),
         _ => ("MM-3415", Exit::Failure, "see the agent's log"),
     };

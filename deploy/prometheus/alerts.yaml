@@ -8,16 +8,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} ({{ $labels.job }}) does not answer"
-          description: "Look at its log. `mintmark doctor` on that machine looks for the cause."
+          summary: "{{ $labels.instance }} ({{ $labels.job }}) is unreachable"
+          description: "Check its log, and run `mintmark doctor` on that host to find the cause."
 
       - alert: MintmarkQuorumLost
         expr: mintmark_quorum_answers == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has lost most of the other servers and issues nothing"
-          description: "Start the servers that are down. `mintmark cluster status` shows who answers."
+          summary: "{{ $labels.instance }} has lost quorum and cannot issue SVIDs"
+          description: "Start the servers that are down. `mintmark cluster status` shows which are reachable."
 
       - alert: MintmarkNothingIssued
         expr: |
@@ -26,16 +26,16 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "SVIDs are asked for, and the servers of {{ $labels.job }} issue none"
-          description: "The metric mintmark_svids_refused_total has the code of the error as `reason`; `mintmark help CODE` explains it."
+          summary: "SVIDs are being requested, but the servers of {{ $labels.job }} are not issuing any"
+          description: "The `reason` label of mintmark_svids_refused_total is the error code; `mintmark help CODE` explains it."
 
       - alert: MintmarkSvidsRefused
         expr: sum by (job, kind, reason) (increase(mintmark_svids_refused_total{reason!="MM-1311"}[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Some {{ $labels.kind }} SVIDs are refused: {{ $labels.reason }}"
-          description: "`mintmark help {{ $labels.reason }}` explains the code. `mintmark audit tail` shows who asked."
+          summary: "Some {{ $labels.kind }} SVID requests are being rejected: {{ $labels.reason }}"
+          description: "`mintmark help {{ $labels.reason }}` explains the code. `mintmark audit tail` shows the callers."
 
       # A mass enrolment or a CA rotation sheds load for a few minutes, which needs no action.
       - alert: MintmarkOverloaded
@@ -47,7 +47,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is overloaded and sheds requests"
+          summary: "{{ $labels.instance }} is overloaded and is shedding requests"
           description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
 
       - alert: MintmarkConnectionsRefused
@@ -55,7 +55,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses connections: the limit `{{ $labels.reason }}` is reached"
+          summary: "{{ $labels.instance }} is refusing connections: the limit `{{ $labels.reason }}` is reached"
           description: "`mintmark doctor` names the setting. If the clients are legitimate, raise it and restart one server at a time."
 
       - alert: MintmarkRateLimited
@@ -63,7 +63,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} rejects requests because of `{{ $labels.limit }}`"
+          summary: "{{ $labels.instance }} is rejecting requests because of `{{ $labels.limit }}`"
           description: "If the callers are legitimate, raise that setting and restart one server at a time."
 
       # The server that knows of the newest authority is right.
@@ -71,8 +71,8 @@ groups:
         expr: time() - max by (job, authority) (mintmark_ca_rotation_due_timestamp_seconds) > 600
         labels: {severity: critical}
         annotations:
-          summary: "The {{ $labels.authority }} authority should have been replaced {{ $value | humanizeDuration }} ago"
-          description: "When it ends, nothing can be issued. `mintmark authority list` shows its successor, the log of the leader what it waits for."
+          summary: "The {{ $labels.authority }} authority should have been rotated {{ $value | humanizeDuration }} ago"
+          description: "Issuance stops when it expires. `mintmark authority list` shows its successor, and the leader's log shows what is blocking the rotation."
 
       # The value is the time left.
       - alert: MintmarkUpstreamFailing
@@ -81,7 +81,7 @@ groups:
             + ignoring (cause) group_left clamp_min(mintmark_upstream_issuance_until_timestamp_seconds - time(), 0)
         labels: {severity: critical}
         annotations:
-          summary: "The upstream CA does not sign ({{ $labels.cause }}); issuance stops in {{ $value | humanizeDuration }}"
+          summary: "The upstream CA is failing to sign ({{ $labels.cause }}); issuance stops in {{ $value | humanizeDuration }}"
           description: "`mintmark doctor` shows the error and the time of the first failure. See docs/runbooks/upstream-down.md."
 
       - alert: MintmarkImportDue
@@ -90,7 +90,7 @@ groups:
             and mintmark_upstream_import_due == 1)
         labels: {severity: warning}
         annotations:
-          summary: "The offline CA has to sign a new authority; issuance stops in {{ $value | humanizeDuration }}"
+          summary: "The offline CA must sign a new authority; issuance stops in {{ $value | humanizeDuration }}"
           description: "Run `mintmark authority csr`, have the CSR signed, and run `mintmark authority import FILE`."
 
       - alert: MintmarkBundleNotPublished
@@ -98,38 +98,38 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot write the trust bundle into its ConfigMap"
-          description: "Its log says why. Once the authorities in the ConfigMap have been replaced, new agents trust no server."
+          summary: "{{ $labels.instance }} cannot write the trust bundle to its ConfigMap"
+          description: "Check its log for the cause. Once the authorities in the ConfigMap are rotated out, new agents cannot authenticate the servers."
 
       - alert: MintmarkNoBackup
         expr: time() - max by (job) (mintmark_backup_last_timestamp_seconds) > 8 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The servers of {{ $labels.job }} have no backup, or only one that is older than a week"
-          description: "Make one with `mintmark backup create`. If the servers make them, their logs say why they fail."
+          summary: "The servers of {{ $labels.job }} have no backup from the last week"
+          description: "Create one with `mintmark backup create`. If backups are scheduled, check the servers' logs for errors."
 
       - alert: MintmarkIssuingHeld
         expr: max by (job) (mintmark_issuing_held) == 1
         labels: {severity: critical}
         annotations:
-          summary: "The servers of {{ $labels.job }} issue nothing, because they do not remember SVIDs that agents have"
-          description: "`mintmark help MM-1325` says what to do."
+          summary: "The servers of {{ $labels.job }} have stopped issuing, because agents hold SVIDs that the servers have no record of"
+          description: "See `mintmark help MM-1325` for recovery steps."
 
       - alert: MintmarkEmergency
         expr: max by (job) (mintmark_unconfirmed_emergencies) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Somebody declared an emergency at {{ $labels.job }} and did a critical action without approval"
-          description: "`mintmark request list` shows it. If it was right, somebody else runs `mintmark request approve ID`. If not, run `mintmark operator suspend` for whoever did it."
+          summary: "An operator declared an emergency in {{ $labels.job }} and performed a critical action without approval"
+          description: "`mintmark request list` shows it. If it was legitimate, have another operator run `mintmark request approve ID`. If not, run `mintmark operator suspend` for the operator who performed it."
 
       - alert: MintmarkEmergencyUnconfirmed
         expr: max by (job) (mintmark_unconfirmed_emergencies) > 0
         for: 12h
         labels: {severity: warning}
         annotations:
-          summary: "Somebody did a critical action at {{ $labels.job }} without approval, and nobody has confirmed it"
-          description: "`mintmark request list` shows it. If it was right, somebody else runs `mintmark request approve ID`."
+          summary: "A critical action performed without approval in {{ $labels.job }} is still unconfirmed"
+          description: "`mintmark request list` shows it. If it was legitimate, have another operator run `mintmark request approve ID`."
 
       - alert: MintmarkDiskNearlyFull
         expr: mintmark_data_free_bytes / mintmark_data_size_bytes < 0.1
@@ -137,7 +137,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
-          description: "A server with a full disk stops. Make room in the file system of its data_dir."
+          description: "A server with a full disk stops. Free up space on the file system that holds its data_dir."
 
       # The server computes the forecast from the audit log itself, so it needs no history in Prometheus.
       - alert: MintmarkAuditLogFillsDisk
@@ -154,8 +154,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A copy of the audit log is {{ $value | humanizeDuration }} behind on {{ $labels.instance }}: {{ $labels.sink }}"
-          description: "Issuing goes on, and nothing is lost. The log of the cluster's leader says why the receiver takes nothing; for a file, the log of this server does."
+          summary: "An audit sink is {{ $value | humanizeDuration }} behind on {{ $labels.instance }}: {{ $labels.sink }}"
+          description: "Issuance continues, and no events are lost. Check the leader's log for delivery errors, or this server's log for a file sink."
 
       # The server that has heard of the newest cosignatures is right.
       - alert: MintmarkWitnessesMissing
@@ -163,8 +163,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Too few witnesses cosign the audit log of {{ $labels.job }}"
-          description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, new identities are refused meanwhile."
+          summary: "Too few witnesses are cosigning the audit log of {{ $labels.job }}"
+          description: "`mintmark cluster witnesses` shows which are missing, and why. In strict mode, new identities are refused until enough witnesses cosign."
 
       - alert: MintmarkFinding
         expr: |
@@ -172,29 +172,29 @@ groups:
             mintmark_detection_last_finding_timestamp_seconds{level=~"medium|high|critical"}) < 3600
         labels: {severity: warning}
         annotations:
-          summary: "The detection rule {{ $labels.rule }} has found something in the audit log of {{ $labels.job }}"
-          description: "`mintmark audit detect --since 2h` shows it. If it is an incident, open one with `mintmark incident open`."
+          summary: "The detection rule {{ $labels.rule }} matched events in the audit log of {{ $labels.job }}"
+          description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident open`."
 
       - alert: MintmarkIncidentDeadline
         expr: max by (job, incident, duty) (mintmark_incident_deadline_timestamp_seconds) - time() < 12 * 3600
         labels: {severity: critical}
         annotations:
-          summary: "Incident {{ $labels.incident }} of {{ $labels.job }}: the deadline of duty {{ $labels.duty }} ends in {{ $value | humanizeDuration }}"
-          description: "`mintmark incident show {{ $labels.incident }}` has the notes. Once it is done: `mintmark incident note {{ $labels.incident }} TEXT --done {{ $labels.duty }}`."
+          summary: "Incident {{ $labels.incident }} of {{ $labels.job }}: the deadline for duty {{ $labels.duty }} is in {{ $value | humanizeDuration }}"
+          description: "`mintmark incident show {{ $labels.incident }}` shows the notes. When the duty is complete, run `mintmark incident note {{ $labels.incident }} TEXT --done {{ $labels.duty }}`."
 
       - alert: MintmarkGrantReviewDue
         expr: max by (job) (mintmark_grant_review_due_timestamp_seconds > 0) - time() < 7 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "A grant of {{ $labels.job }} lapses in {{ $value | humanizeDuration }} unless somebody confirms it"
+          summary: "A grant in {{ $labels.job }} lapses in {{ $value | humanizeDuration }} unless a reviewer confirms it"
           description: "`mintmark access review` lists it. Confirm it with `mintmark access confirm ID`, or let it lapse."
 
       - alert: MintmarkSecretRotationOverdue
         expr: time() - max by (job) (mintmark_secret_rotation_due_timestamp_seconds > 0) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A secret of {{ $labels.job }} should have got another value {{ $value | humanizeDuration }} ago"
-          description: "`mintmark secret list --overdue` shows which, and whose it is. `mintmark secret rotate NAME` stores the next value."
+          summary: "A secret in {{ $labels.job }} should have been rotated {{ $value | humanizeDuration }} ago"
+          description: "`mintmark secret list --overdue` shows the secret and its owner. Store a new value with `mintmark secret rotate NAME`."
 
       - alert: MintmarkAgentsMissing
         expr: max by (job) (mintmark_attested_agents) > sum by (job) (mintmark_agent_push_streams)
@@ -202,7 +202,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Only some of the {{ $value }} agents of {{ $labels.job }} are connected"
-          description: "`mintmark agent list` shows the name and the host of each, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
+          description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
 
       - alert: MintmarkAllAgentsMissing
         expr: max by (job) (mintmark_streaming_agents) > 0 unless sum by (job) (mintmark_agent_push_streams) > 0
@@ -210,60 +210,60 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "None of the {{ $value }} agents of {{ $labels.job }} is connected"
-          description: "Workloads keep their identities until these expire, and new ones get none. Look at the network between agents and servers; on a machine with an agent, `mintmark doctor` says what keeps it away."
+          description: "Workloads keep their identities until they expire, and new workloads receive none. Check the network between agents and servers, and run `mintmark doctor` on an agent's node to see why it cannot connect."
 
       - alert: MintmarkAgentSvidExpired
         expr: mintmark_agent_svid_expiry_timestamp_seconds < time()
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The agent {{ $labels.instance }} could not renew its own SVID"
-          description: "It cannot renew those of its workloads either. Its log says which servers it has tried."
+          summary: "The agent {{ $labels.instance }} failed to renew its own SVID"
+          description: "It cannot renew its workloads' SVIDs either. Its log shows which servers it tried."
 
       # Not increase(): the first scrape of an agent may see the SVID already.
       - alert: MintmarkSvidOutsideLog
         expr: max_over_time(mintmark_agent_svids_outside_log_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The agent {{ $labels.instance }} got an SVID that is not in the audit log"
-          description: "Somebody may sign with an authority's key outside the cluster. `mintmark help MM-2031` says what to do."
+          summary: "The agent {{ $labels.instance }} received an SVID that is not in the audit log"
+          description: "An authority's key may be in use outside the cluster. See `mintmark help MM-2031` for next steps."
 
       - alert: MintmarkClockWrong
         expr: mintmark_clock_good == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is wrong, so it neither leads nor issues"
-          description: "Check the time service of that machine."
+          summary: "The clock of {{ $labels.instance }} is skewed, so it cannot be the leader or issue SVIDs"
+          description: "Check time synchronization on that host."
 
       - alert: MintmarkServersDiffer
         expr: mintmark_differing_members > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has another state than {{ $value }} of the other servers"
-          description: "The log names the server that stops. Replace it as the guide \"Replacing a server\" says."
+          summary: "The state of {{ $labels.instance }} has diverged from {{ $value }} of the other servers"
+          description: "The log shows which server will stop. To replace it, follow the guide \"Replacing a server\"."
 
       - alert: MintmarkClusterSplit
         expr: mintmark_split_servers > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} sees {{ $value }} of its cluster's servers run as another cluster with the same identities"
-          description: "Neither cluster knows what the other one withdraws. `mintmark doctor` says which servers to stop, and docs/runbooks/split-cluster.md how they join again."
+          summary: "{{ $labels.instance }} sees {{ $value }} of its cluster's servers running as a separate cluster with the same identities"
+          description: "Neither cluster sees the other's revocations. `mintmark doctor` shows which servers to stop; see docs/runbooks/split-cluster.md to rejoin them."
 
       - alert: MintmarkSealed
         expr: mintmark_vault_sealed == 1
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no key-encryption key and signs nothing"
-          description: "`mintmark doctor` shows which key service fails, or where the local key belongs. The server unseals automatically once that is fixed. Do not restart the other servers."
+          summary: "{{ $labels.instance }} is sealed: it has no key-encryption key and cannot sign"
+          description: "`mintmark doctor` shows which key service is failing, or where the local key belongs. The server unseals automatically once that is fixed. Do not restart the other servers."
 
       - alert: MintmarkKeyServiceFailing
         expr: mintmark_kek_copy_failing_since_timestamp_seconds > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot unwrap its key-encryption key with {{ $labels.key_service }} since {{ $value | humanizeTimestamp }}: {{ $labels.cause }}"
+          summary: "{{ $labels.instance }} has been unable to unwrap its key-encryption key with {{ $labels.key_service }} since {{ $value | humanizeTimestamp }}: {{ $labels.cause }}"
           description: "A running server keeps issuing, but needs one working key service to restart. `mintmark doctor` shows the error and the next step."
 
       - alert: MintmarkKekMigrationFailing

@@ -14,8 +14,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: mintmark-server, instance: ca1}
             exp_annotations:
-              summary: ca1 has lost most of the other servers and issues nothing
-              description: Start the servers that are down. `mintmark cluster status` shows who answers.
+              summary: ca1 has lost quorum and cannot issue SVIDs
+              description: Start the servers that are down. `mintmark cluster status` shows which are reachable.
 
   - name: nothing is issued although SVIDs are asked for
     interval: 1m
@@ -34,19 +34,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
             exp_annotations:
-              summary: SVIDs are asked for, and the servers of a issue none
-              description: The metric mintmark_svids_refused_total has the code of the error as `reason`; `mintmark help CODE` explains it.
+              summary: SVIDs are being requested, but the servers of a are not issuing any
+              description: The `reason` label of mintmark_svids_refused_total is the error code; `mintmark help CODE` explains it.
       - eval_time: 30m
         alertname: MintmarkSvidsRefused
         exp_alerts:
           - exp_labels: {severity: warning, job: a, kind: x509, reason: MM-1303}
             exp_annotations:
-              summary: "Some x509 SVIDs are refused: MM-1303"
-              description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows who asked."
+              summary: "Some x509 SVID requests are being rejected: MM-1303"
+              description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows the callers."
           - exp_labels: {severity: warning, job: b, kind: jwt, reason: MM-1303}
             exp_annotations:
-              summary: "Some jwt SVIDs are refused: MM-1303"
-              description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows who asked."
+              summary: "Some jwt SVID requests are being rejected: MM-1303"
+              description: "`mintmark help MM-1303` explains the code. `mintmark audit tail` shows the callers."
 
   - name: lasting overload and limits are reported, and a burst is not
     interval: 1m
@@ -66,25 +66,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: ca1}
             exp_annotations:
-              summary: ca1 is overloaded and sheds requests
+              summary: ca1 is overloaded and is shedding requests
               description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
           - exp_labels: {severity: warning, job: a, instance: ca2}
             exp_annotations:
-              summary: ca2 is overloaded and sheds requests
+              summary: ca2 is overloaded and is shedding requests
               description: "Agents retry, and expiring SVIDs are renewed first. Add a server or CPU. Do not restart it: its agents would all reconnect."
       - eval_time: 17m
         alertname: MintmarkConnectionsRefused
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: ca3, reason: listener}
             exp_annotations:
-              summary: "ca3 refuses connections: the limit `listener` is reached"
+              summary: "ca3 is refusing connections: the limit `listener` is reached"
               description: "`mintmark doctor` names the setting. If the clients are legitimate, raise it and restart one server at a time."
       - eval_time: 19m
         alertname: MintmarkRateLimited
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: ca3, limit: limits.attempts_per_second}
             exp_annotations:
-              summary: ca3 rejects requests because of `limits.attempts_per_second`
+              summary: ca3 is rejecting requests because of `limits.attempts_per_second`
               description: If the callers are legitimate, raise that setting and restart one server at a time.
 
   - name: an authority that is overdue is reported once, by the server that knows best
@@ -101,8 +101,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, authority: x509}
             exp_annotations:
-              summary: The x509 authority should have been replaced 30m 0s ago
-              description: When it ends, nothing can be issued. `mintmark authority list` shows its successor, the log of the leader what it waits for.
+              summary: The x509 authority should have been rotated 30m 0s ago
+              description: Issuance stops when it expires. `mintmark authority list` shows its successor, and the leader's log shows what is blocking the rotation.
 
   - name: a cluster without a recent backup is reported once, and one that is held at once
     interval: 1m
@@ -158,7 +158,7 @@ tests:
           - exp_labels: {severity: warning, instance: ca1}
             exp_annotations:
               summary: The disk of ca1 has 5% left
-              description: A server with a full disk stops. Make room in the file system of its data_dir.
+              description: A server with a full disk stops. Free up space on the file system that holds its data_dir.
 
   - name: a disk that the audit log fills in less than two weeks is reported until it is enlarged
     interval: 1m
@@ -191,8 +191,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: ca1, sink: "syslog:siem:6514"}
             exp_annotations:
-              summary: "A copy of the audit log is 55m 0s behind on ca1: syslog:siem:6514"
-              description: "Issuing goes on, and nothing is lost. The log of the cluster's leader says why the receiver takes nothing; for a file, the log of this server does."
+              summary: "An audit sink is 55m 0s behind on ca1: syslog:siem:6514"
+              description: "Issuance continues, and no events are lost. Check the leader's log for delivery errors, or this server's log for a file sink."
 
   - name: missing witnesses are reported once, unless a server has heard of them
     interval: 1m
@@ -208,8 +208,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a}
             exp_annotations:
-              summary: Too few witnesses cosign the audit log of a
-              description: "`mintmark cluster witnesses` says who is missing, and why. If the cluster is strict, new identities are refused meanwhile."
+              summary: Too few witnesses are cosigning the audit log of a
+              description: "`mintmark cluster witnesses` shows which are missing, and why. In strict mode, new identities are refused until enough witnesses cosign."
 
   - name: agents count as connected wherever they are connected
     interval: 1m
@@ -226,7 +226,7 @@ tests:
           - exp_labels: {severity: warning, job: a}
             exp_annotations:
               summary: Only some of the 5 agents of a are connected
-              description: "`mintmark agent list` shows the name and the host of each, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
+              description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
 
   - name: a cluster without a single connected agent is critical, unless its agents keep no stream
     interval: 1m
@@ -247,7 +247,7 @@ tests:
           - exp_labels: {severity: critical, job: a}
             exp_annotations:
               summary: None of the 5 agents of a is connected
-              description: "Workloads keep their identities until these expire, and new ones get none. Look at the network between agents and servers; on a machine with an agent, `mintmark doctor` says what keeps it away."
+              description: "Workloads keep their identities until they expire, and new workloads receive none. Check the network between agents and servers, and run `mintmark doctor` on an agent's node to see why it cannot connect."
 
   - name: an SVID outside the log is reported from the first scrape until an hour after the agent was restarted
     interval: 1m
@@ -337,7 +337,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, cause: unavailable}
             exp_annotations:
-              summary: "The upstream CA does not sign (unavailable); issuance stops in 2h 0m 0s"
+              summary: "The upstream CA is failing to sign (unavailable); issuance stops in 2h 0m 0s"
               description: "`mintmark doctor` shows the error and the time of the first failure. See docs/runbooks/upstream-down.md."
 
   - name: the deadline of the GDPR is near after 60 of 72 hours, and a duty that is done is not
@@ -353,8 +353,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: a, incident: "3", duty: gdpr}
             exp_annotations:
-              summary: "Incident 3 of a: the deadline of duty gdpr ends in 11h 0m 0s"
-              description: "`mintmark incident show 3` has the notes. Once it is done: `mintmark incident note 3 TEXT --done gdpr`."
+              summary: "Incident 3 of a: the deadline for duty gdpr is in 11h 0m 0s"
+              description: "`mintmark incident show 3` shows the notes. When the duty is complete, run `mintmark incident note 3 TEXT --done gdpr`."
 
   - name: a finding is an alert for an hour
     interval: 1m
@@ -368,8 +368,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a, rule: svid_minted, level: medium}
             exp_annotations:
-              summary: The detection rule svid_minted has found something in the audit log of a
-              description: "`mintmark audit detect --since 2h` shows it. If it is an incident, open one with `mintmark incident open`."
+              summary: The detection rule svid_minted matched events in the audit log of a
+              description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident open`."
       - {eval_time: 71m, alertname: MintmarkFinding}
 
   - name: a secret is overdue once its period is over
@@ -384,8 +384,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations:
-              summary: A secret of a should have got another value 2h 0m 0s ago
-              description: "`mintmark secret list --overdue` shows which, and whose it is. `mintmark secret rotate NAME` stores the next value."
+              summary: A secret in a should have been rotated 2h 0m 0s ago
+              description: "`mintmark secret list --overdue` shows the secret and its owner. Store a new value with `mintmark secret rotate NAME`."
 
   - name: a grant that nobody confirms is an alert a week before it lapses
     interval: 1h
@@ -399,5 +399,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations:
-              summary: A grant of a lapses in 6d 22h 0m 0s unless somebody confirms it
+              summary: A grant in a lapses in 6d 22h 0m 0s unless a reviewer confirms it
               description: "`mintmark access review` lists it. Confirm it with `mintmark access confirm ID`, or let it lapse."

@@ -171,7 +171,7 @@ pub struct IdToken {
 #[non_exhaustive]
 pub enum IdTokenError {
     /// The token is larger than 64 KiB.
-    #[error("ID token has {length} bytes; at most 65536 are accepted")]
+    #[error("ID token is {length} bytes long; the maximum is 65536")]
     TooLarge {
         /// In bytes.
         length: usize,
@@ -180,13 +180,15 @@ pub enum IdTokenError {
     #[error("ID token is not a signed JWT")]
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// `alg` is `none`, symmetric or unknown.
-    #[error("ID token is signed with {found:?}, not with one of RS, ES or PS with 256, 384 or 512")]
+    #[error(
+        "ID token uses the unsupported algorithm {found:?}; expected RS, ES or PS with 256, 384 or 512"
+    )]
     UnsupportedAlgorithm {
         /// Algorithm that the token names.
         found: String,
     },
     /// The token has another type, or requires a critical extension.
-    #[error("token is not an ID token: its header says {found}")]
+    #[error("token is not an ID token: its header has {found}")]
     WrongTokenType {
         /// The offending header.
         found: String,
@@ -207,7 +209,7 @@ pub enum IdTokenError {
         claim: &'static str,
     },
     /// The token is from another issuer.
-    #[error("ID token is from the issuer {found:?}, not from {expected:?}")]
+    #[error("ID token has the issuer {found:?}, expected {expected:?}")]
     IssuerMismatch {
         /// The token's issuer.
         found: String,
@@ -215,13 +217,13 @@ pub enum IdTokenError {
         expected: String,
     },
     /// The token was issued for another client.
-    #[error("ID token is for another client than {expected:?}")]
+    #[error("ID token was not issued for the client {expected:?}")]
     ClientIdMismatch {
         /// The expected client ID.
         expected: String,
     },
     /// The token's audience is not exactly the expected one.
-    #[error("ID token is for {found}, not for the audience {expected:?} alone")]
+    #[error("ID token is for {found}, but its only audience must be {expected:?}")]
     AudienceMismatch {
         /// The token's audiences.
         found: String,
@@ -229,7 +231,7 @@ pub enum IdTokenError {
         expected: String,
     },
     /// It has expired.
-    #[error("ID token expired at {at}; it is {now} here")]
+    #[error("ID token expired at {at}; the current time is {now}")]
     Expired {
         /// Its `exp`.
         at: Timestamp,
@@ -237,7 +239,7 @@ pub enum IdTokenError {
         now: Timestamp,
     },
     /// The token is not valid yet.
-    #[error("ID token was issued at {at}, and it is only {now} here: one of the clocks is wrong")]
+    #[error("ID token was issued at {at}, but the current time is {now}: check both clocks")]
     NotYetValid {
         /// The later of its `iat` and `nbf`.
         at: Timestamp,
@@ -413,7 +415,7 @@ impl Header {
                 return Ok(Self::new(algorithm, header));
             }
             (Some(JsonNode::String(typ)), None) => format!("typ {:?}", shown(typ)),
-            (Some(_), None) => "a typ that is no text".to_owned(),
+            (Some(_), None) => "a typ that is not a string".to_owned(),
         };
         Err(IdTokenError::WrongTokenType { found })
     }

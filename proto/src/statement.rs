@@ -32,7 +32,7 @@ const RESPONSE_MAX: usize = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum StatementError {
     /// The request failed.
-    #[error("no server gave a statement")]
+    #[error("no server returned a statement")]
     NoAnswer(#[from] Status),
     /// It is not signed by the trust-domain key.
     #[error("{}: the statement is not trusted", STATEMENT_REFUSED)]
@@ -51,8 +51,8 @@ pub enum StatementError {
     Outdated,
     /// The bundle has expired, and there is no pin to verify a statement against.
     #[error(
-        "{}: every authority in the trust bundle has expired, the last one at {until}: put a new bundle \
-         (`mintmark bundle show` on a server) where trust_bundle_path says, and restart the agent",
+        "{}: every authority in the trust bundle has expired, the last one at {until}: write a new bundle \
+         (`mintmark bundle show` on a server) to trust_bundle_path, and restart the agent",
         NO_TRUST_ANCHOR
     )]
     TrustBundleExpired {
@@ -60,7 +60,7 @@ pub enum StatementError {
         until: Timestamp,
     },
     /// It contains the bundle that the agent already has.
-    #[error("it says nothing new")]
+    #[error("it contains no update")]
     BundleUnchanged,
 }
 
@@ -188,21 +188,23 @@ pub fn verify_statement_response(
     signed::verify_trust_statement(&pin, certificate, &response.statement, &signatures)
         .map_err(StatementError::InvalidSignature)?;
     let statement = Statement::decode(response.statement.as_slice())
-        .map_err(|_| StatementError::refused("it cannot be read"))?;
+        .map_err(|_| StatementError::refused("it is malformed"))?;
     if statement.nonce != nonce {
-        return Err(StatementError::refused("it answers another question"));
+        return Err(StatementError::refused("it does not match the request"));
     }
     if statement.trust_domain != domain.as_str() {
-        return Err(StatementError::refused("it is about another trust domain"));
+        return Err(StatementError::refused(
+            "it is for a different trust domain",
+        ));
     }
     let position = (statement.epoch, statement.sequence);
     if position < min_epoch_and_sequence {
         return Err(StatementError::Outdated);
     }
     let (trust, _skipped) = ClusterAuthorities::from_document(domain, &statement.bundle_document)
-        .map_err(|_| StatementError::refused("its bundle cannot be read"))?;
+        .map_err(|_| StatementError::refused("its bundle is malformed"))?;
     if trust.bundle().x509.is_empty() {
-        return Err(StatementError::refused("its bundle has no authority"));
+        return Err(StatementError::refused("its bundle has no authorities"));
     }
     Ok(VerifiedStatement {
         trust: Arc::new(trust),

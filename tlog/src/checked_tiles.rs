@@ -87,10 +87,10 @@ fn subtree_root(nodes: &[Hash]) -> Option<Hash> {
 #[derive(Debug, Error)]
 pub enum TileMismatch {
     /// The tile was altered, belongs to another log or has the wrong width.
-    #[error("{0} is not the tile that the checkpoint vouches for")]
+    #[error("{0} does not match the checkpoint")]
     Altered(TileId),
     /// A tile on the right edge was altered. Only the root reveals this, so it is not known which one.
-    #[error("the tiles at the end of the log lead to another root than the checkpoint's")]
+    #[error("the last tiles of the log do not match the checkpoint's root hash")]
     EdgeTileAltered,
 }
 

@@ -40,10 +40,10 @@ pub enum CosignatureError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum WitnessResponseError {
     /// It is not a list of signature lines.
-    #[error("the answer is not a list of signature lines")]
+    #[error("the response is not a list of signature lines")]
     Malformed(#[source] NoteError),
     /// It has no cosignature by the witness, or an invalid one.
-    #[error("the answer has no cosignature of the witness's key")]
+    #[error("the response has no cosignature from the witness's key")]
     Cosignature(#[source] CosignatureError),
 }
 

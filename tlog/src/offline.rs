@@ -44,16 +44,16 @@ pub struct OfflineProof {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OfflineProofError {
     /// The header is wrong, or the text is too long.
-    #[error("this is not a C2SP tlog-proof")]
+    #[error("not a C2SP tlog-proof")]
     InvalidHeader,
     /// The extra data are not base64, or empty.
-    #[error("the line `extra` is malformed")]
+    #[error("the `extra` line is malformed")]
     InvalidExtraData,
     /// The index is missing, or not a decimal number without leading zeros.
-    #[error("the line `index` is missing or malformed")]
+    #[error("the `index` line is missing or malformed")]
     InvalidIndex,
     /// A hash is not base64 of 32 bytes, there are too many hashes, or the text is truncated.
-    #[error("a hash of the proof is malformed")]
+    #[error("a hash in the proof is malformed")]
     InvalidHash,
 }
 
@@ -61,10 +61,10 @@ pub enum OfflineProofError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OfflineVerifyError {
     /// The checkpoint is malformed or not signed by the log.
-    #[error("the checkpoint in the proof is not to be believed")]
+    #[error("cannot verify the checkpoint in the proof")]
     Checkpoint(#[source] OpenCheckpointError),
     /// The inclusion proof does not match the leaf and the checkpoint.
-    #[error("the leaf is not the one that the checkpoint vouches for")]
+    #[error("the leaf does not match the checkpoint")]
     Leaf(#[source] ProofVerifyError),
 }
 

@@ -33,7 +33,7 @@ pub enum ReadError {
         index: u64,
     },
     /// The store failed.
-    #[error("node {index} of level {level} could not be read")]
+    #[error("cannot read node {index} of level {level}")]
     Failed {
         /// Height above the leaves.
         level: u8,
@@ -64,7 +64,7 @@ pub enum ProofError {
         new_size: u64,
     },
     /// A node that the proof needs could not be read.
-    #[error("a node of the tree could not be read")]
+    #[error("cannot read a tree node")]
     Read(#[source] ReadError),
 }
 
@@ -72,13 +72,13 @@ pub enum ProofError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProofVerifyError {
     /// The leaf index is outside the tree, or the old tree is larger than the new one.
-    #[error("the sizes contradict each other")]
+    #[error("the tree sizes are inconsistent")]
     InvalidTreeSizes,
     /// Too many or too few hashes for these sizes.
     #[error("the proof has the wrong number of hashes")]
     WrongProofLength,
     /// The computed root differs.
-    #[error("the proof leads to another root")]
+    #[error("the proof does not match the root hash")]
     WrongRoot,
 }
 

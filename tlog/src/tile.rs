@@ -39,7 +39,7 @@ pub struct TileId {
 
 /// The string is not a valid tile path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("not the path of a tile")]
+#[error("invalid tile path")]
 pub struct TilePathError;
 
 /// An error encoding or decoding an entry bundle.
@@ -49,7 +49,7 @@ pub enum EntryBundleError {
     #[error("entry {0} is longer than 65535 bytes")]
     EntryTooLong(usize),
     /// The bundle ends inside an entry.
-    #[error("the bundle ends inside entry {0}")]
+    #[error("the bundle is truncated in entry {0}")]
     Truncated(usize),
     /// More entries than a tile holds.
     #[error("more than 256 entries in one bundle")]

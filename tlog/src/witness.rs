@@ -58,25 +58,25 @@ pub enum AddCheckpointError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CosignRefusal {
     /// The signed text is not a checkpoint, or its size is less than the old size.
-    #[error("the request contradicts itself")]
+    #[error("the request is inconsistent")]
     Malformed,
     /// The log is unknown.
     #[error("this witness does not know the log")]
     UnknownLog,
     /// The checkpoint has no valid signature by a known key of the log.
-    #[error("the checkpoint is not signed by a key of the log that this witness knows")]
+    #[error("the checkpoint is not signed by a log key that this witness trusts")]
     NotSigned,
     /// The old size does not match the witness's last checkpoint.
-    #[error("the last checkpoint here has {size} leaves")]
+    #[error("the last cosigned checkpoint has tree size {size}")]
     OldSizeMismatch {
         /// Leaves of the last checkpoint that it cosigned.
         size: u64,
     },
     /// The log presented two different trees of the same size.
-    #[error("the log has shown another tree of the same size before")]
+    #[error("the log previously presented a different tree of the same size")]
     Fork,
     /// The consistency proof from the last checkpoint is invalid.
-    #[error("the log does not go on from the last checkpoint here, or the proof is wrong")]
+    #[error("the checkpoint is inconsistent with the last cosigned one, or the proof is invalid")]
     NotProved(#[source] ProofVerifyError),
 }
 

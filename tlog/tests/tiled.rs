@@ -95,7 +95,7 @@ fn a_tile_of_the_wrong_width_is_refused() {
         let refused = published.read().unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "tile/0/001 is not the tile that the checkpoint vouches for"
+            "tile/0/001 does not match the checkpoint"
         );
     }
     let edge = "tile/0/002.p/188".parse().unwrap();

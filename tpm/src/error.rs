@@ -9,7 +9,7 @@ use crate::key::KeyType;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TpmError {
-    #[error("there is no TPM at {}", .0.display())]
+    #[error("no TPM found at {}", .0.display())]
     DeviceMissing(PathBuf),
     #[error("permission to open the TPM at {} was denied", .0.display())]
     PermissionDenied(PathBuf),

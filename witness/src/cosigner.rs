@@ -165,7 +165,7 @@ impl CosignerService {
         if last.as_ref() != Some(&checkpoint) {
             if let Err(error) = self.witness_store.save_cosigned(&checkpoint, &cosigned) {
                 if self.lines.may_log_deduplicated("", "not kept") {
-                    tracing::error!(%error, "a checkpoint cannot be kept, so it is not cosigned");
+                    tracing::error!(%error, "cannot store a checkpoint, so it was not cosigned");
                 }
                 let what = "this witness cannot write to its disk";
                 return CosignerResponse::text(StatusCode::INTERNAL_SERVER_ERROR, what);
@@ -173,7 +173,7 @@ impl CosignerService {
             tracing::debug!(
                 log = checkpoint.origin,
                 leaves = checkpoint.size,
-                "a checkpoint was cosigned"
+                "cosigned a checkpoint"
             );
             *last = Some(checkpoint);
         }
@@ -208,14 +208,15 @@ impl CosignerService {
             Ok(SaveEvidenceOutcome::LimitReached) => tracing::error!(
                 log,
                 request = body,
-                "another checkpoint came without a valid proof, and there is no room to keep more of them; ask the operator of \
-                 the log about the files that end in .unproved, then move them elsewhere"
+                "received another checkpoint without a valid proof, but the limit for storing them is reached; \
+                 ask the log's operator about the .unproved files, then move them elsewhere"
             ),
             Ok(SaveEvidenceOutcome::Saved(file)) if refusal == CosignRefusal::Fork => {
                 tracing::error!(
                     log,
                     file = %file.display(),
-                    "the log has signed two histories: the file and the checkpoint beside it are the proof"
+                    "the log has signed two conflicting histories: this file and the checkpoint next to it are \
+                     the evidence"
                 )
             }
             Ok(SaveEvidenceOutcome::Saved(file)) => {
@@ -223,12 +224,12 @@ impl CosignerService {
                 tracing::warn!(
                     log,
                     file = %file.display(),
-                    "a checkpoint was not proved to follow from the last one here: the proof is wrong, or the log has two \
-                     histories; ask its operator"
+                    "cannot verify that a checkpoint is consistent with the last cosigned one: the proof is \
+                     invalid, or the log has two histories; contact its operator"
                 );
             }
             Err(error) if self.lines.may_log_deduplicated("", "refused and not kept") => {
-                tracing::error!(log, %error, "a refused checkpoint cannot be kept");
+                tracing::error!(log, %error, "cannot store a rejected checkpoint");
             }
             Err(_) => {}
         }
@@ -257,8 +258,8 @@ async fn add_checkpoint(State(desk): State<Arc<CosignerService>>, body: Bytes) -
     let disk = Arc::clone(&desk.host.disk);
     let decided = disk.run(move || desk.decide(&body)).await;
     decided.unwrap_or_else(|error| {
-        tracing::error!(%error, "a checkpoint was not looked at");
-        CosignerResponse::text(StatusCode::INTERNAL_SERVER_ERROR, "this witness failed")
+        tracing::error!(%error, "failed to process a checkpoint");
+        CosignerResponse::text(StatusCode::INTERNAL_SERVER_ERROR, "internal witness error")
     })
 }
 
@@ -282,7 +283,7 @@ async fn last_checkpoint(
             };
         }
     }
-    CosignerResponse::text(StatusCode::NOT_FOUND, "nothing was cosigned of such a log")
+    CosignerResponse::text(StatusCode::NOT_FOUND, "no cosigned checkpoint for this log")
 }
 
 async fn show(State(desk): State<Arc<CosignerService>>) -> CosignerResponse {

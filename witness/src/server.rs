@@ -128,7 +128,7 @@ fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, 
     let mut logs: BTreeMap<String, Vec<NoteVerifier>> = BTreeMap::new();
     for vkey in given {
         let key = NoteVerifier::parse(vkey.trim()).map_err(|error| {
-            let what = format!("{vkey:?} is not the public key of a log");
+            let what = format!("{vkey:?} is not a valid log public key");
             Failure::new("MM-3560", Exit::Usage, what).with_cause(&error)
         })?;
         logs.entry(key.name().to_owned()).or_default().push(key);
@@ -137,6 +137,6 @@ fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, 
 }
 
 fn unusable(address: &str, error: &dyn std::error::Error) -> Failure {
-    let what = format!("the witness cannot listen at {address}");
+    let what = format!("the witness cannot listen on {address}");
     Failure::new("MM-3563", Exit::Usage, what).with_cause(error)
 }

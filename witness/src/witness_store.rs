@@ -73,7 +73,7 @@ impl WitnessStore {
         let lock = context.host.disk.lock_exclusive(&folder.join(LOCK));
         let lock = lock.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => {
-                let what = format!("another witness uses {}", folder.display());
+                let what = format!("{} is in use by another witness", folder.display());
                 Failure::new("MM-3561", Exit::Conflict, what)
             }
             _ => {
@@ -93,7 +93,7 @@ impl WitnessStore {
         match self.disk.read(path) {
             Ok(content) => String::from_utf8(content)
                 .map(Some)
-                .map_err(|_| damaged(path, "it is not text")),
+                .map_err(|_| damaged(path, "it is not valid UTF-8")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => {
                 let what = format!("cannot read {}", path.display());
@@ -112,9 +112,9 @@ impl WitnessStore {
         let signers = signers.map_err(|error| damaged(&path, error.to_string()))?;
         let [signer, _] = &signers;
         if name.is_some_and(|name| name != signer.key().name()) {
-            let what = format!("this witness is called {}", signer.key().name());
+            let what = format!("this witness is named {}", signer.key().name());
             return Err(Failure::new("MM-3564", Exit::Usage, what)
-                .with_next_step("omit --name, or begin with an empty folder and a new key"));
+                .with_next_step("omit --name, or start with an empty directory and a new key"));
         }
         Ok(signers)
     }
@@ -129,7 +129,7 @@ impl WitnessStore {
         if names.iter().any(|name| name.ends_with(CHECKPOINT)) {
             return Err(damaged(
                 path,
-                "it is missing, although the checkpoints beside it are there",
+                "it is missing, but its directory contains checkpoints",
             ));
         }
         let name = match name {
@@ -141,7 +141,7 @@ impl WitnessStore {
         };
         let seed: [u8; 32] = draw_bytes(&*context.host.entropy);
         let unusable = |error| {
-            let what = format!("a witness cannot be called {name:?}");
+            let what = format!("invalid witness name {name:?}");
             Failure::new("MM-3564", Exit::Usage, what)
                 .with_cause(&error)
                 .with_next_step("choose a name such as partner.example/witness")
@@ -173,7 +173,10 @@ impl WitnessStore {
         let checkpoint = Checkpoint::parse(signed).map_err(|error| wrong(&error))?;
         match checkpoint.origin == log {
             true => Ok(Some(checkpoint)),
-            false => Err(damaged(&path, format!("it is about {}", checkpoint.origin))),
+            false => Err(damaged(
+                &path,
+                format!("it belongs to the log {}", checkpoint.origin),
+            )),
         }
     }
 
@@ -193,7 +196,7 @@ impl WitnessStore {
         if matches!(self.disk.exists(&unproved), Ok(true))
             && let Err(error) = self.disk.remove_file(&unproved)
         {
-            tracing::warn!(file = %unproved.display(), %error, "a file that shows nothing any more stays");
+            tracing::warn!(file = %unproved.display(), %error, "failed to remove an obsolete file");
         }
         Ok(())
     }

@@ -17,20 +17,20 @@ const PLUGIN_NAME: &str = "PluginName";
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TemplateError {
     /// The template would produce paths outside its method's prefix.
-    #[error("the path has to begin with /{0}/")]
+    #[error("the path must start with /{0}/")]
     ReservedPath(&'static str),
     /// The template uses an unknown variable.
-    #[error("{name:?} is no value of this attestor, which has {known_names}")]
+    #[error("unknown variable {name:?}; this attestor provides {known_names}")]
     UnknownValue {
         name: String,
         /// Names that the template may use.
         known_names: String,
     },
     /// A segment has more than one variable, so their values could be ambiguous.
-    #[error("{0:?} has more than one value; put a / between them")]
+    #[error("{0:?} has more than one variable; separate them with /")]
     AmbiguousValues(String),
     /// A segment is not valid in a SPIFFE ID.
-    #[error("{0:?} cannot be a part of a path, which has letters, digits and -._ only")]
+    #[error("invalid path segment {0:?}: only letters, digits and -._ are allowed")]
     InvalidSegment(String),
 }
 
@@ -146,7 +146,7 @@ const fn is_allowed(c: char) -> bool {
 fn unfit(name: &str, value: &str) -> AttestationError {
     let value: String = value.chars().take(64).collect();
     AttestationError::Refused(format!(
-        "the node's {name} is {value:?}, which cannot stand in a SPIFFE ID"
+        "the node's {name} is {value:?}, which is not valid in a SPIFFE ID"
     ))
 }
 

@@ -96,8 +96,8 @@ impl Attestor {
         });
         if !is_this_instance {
             return Err(Refused(format!(
-                "the document is that of {id}, but the challenge was signed by {}: let the agent reach \
-                 the instance's own metadata service, without a proxy",
+                "the document belongs to {id}, but the challenge was signed by {}: let the agent reach the \
+                 instance's own metadata service, without a proxy",
                 caller.arn
             )));
         }
@@ -186,7 +186,7 @@ impl NodeAttestor for Attestor {
             let (instance, roles) = described.map_err(|error| unconfirmed(&error))?.ok_or_else(
                 || {
                     VerifierUnavailable(format!(
-                        "EC2 does not list {id}: if this lasts, run `mintmark doctor` on the server"
+                        "EC2 does not list {id}: if this persists, run `mintmark doctor` on the server"
                     ))
                 },
             )?;

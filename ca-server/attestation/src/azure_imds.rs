@@ -169,7 +169,8 @@ impl NodeAttestor for Attestor {
             document.nonce == bound_nonce(&bind(challenge.as_bytes(), &node.key_sha256()));
         if !is_fresh && document.nonce != challenge {
             return Err(AttestationError::Refused(
-                "the attested document has another nonce: it was replayed, or came from the metadata service's cache, in which case a retry will succeed".to_owned(),
+                "the attested document has the wrong nonce: it was replayed, or came from the metadata service's \
+                 cache, in which case a retry will succeed".to_owned(),
             ));
         }
         if !is_fresh && self.settings.require_fresh_evidence {

@@ -63,11 +63,12 @@ pub fn hash_if_join_token(payload: &[u8]) -> Option<[u8; 32]> {
 pub fn agent_id(trust_domain: &TrustDomain, token: &str) -> Result<SpiffeId, AttestationError> {
     if token.is_empty() || token.len() > TOKEN_MAX || token.contains('/') {
         return Err(AttestationError::Malformed(
-            "a token is 1 to 255 letters, digits or -._",
+            "a join token must be 1 to 255 letters, digits or -._",
         ));
     }
-    SpiffeId::agent_id(trust_domain, METHOD, token)
-        .map_err(|_| AttestationError::Malformed("a token is 1 to 255 letters, digits or -._"))
+    SpiffeId::agent_id(trust_domain, METHOD, token).map_err(|_| {
+        AttestationError::Malformed("a join token must be 1 to 255 letters, digits or -._")
+    })
 }
 
 /// Returns an agent's selectors.
@@ -89,8 +90,8 @@ pub fn verify(
     trust_domain: &TrustDomain,
     payload: &[u8],
 ) -> Result<Verified<NodeEvidence>, AttestationError> {
-    let token =
-        std::str::from_utf8(payload).map_err(|_| AttestationError::Malformed("a token is text"))?;
+    let token = std::str::from_utf8(payload)
+        .map_err(|_| AttestationError::Malformed("the join token is not valid UTF-8"))?;
     let agent_id = agent_id(trust_domain, token)?;
     let hash = token_sha256(payload);
     Ok(Verified(NodeEvidence {

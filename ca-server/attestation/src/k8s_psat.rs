@@ -132,24 +132,25 @@ impl NodeAttestor for K8sPsatAttestor {
         node: &mut dyn AttestingNode,
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
         let shown: AttestationPayload = serde_json::from_slice(payload)
-            .map_err(|_| AttestationError::Malformed("it names no cluster and token in JSON"))?;
+            .map_err(|_| AttestationError::Malformed("expected JSON with a cluster and a token"))?;
         if shown.token.is_empty() || shown.token.len() > TOKEN_MAX {
             return Err(AttestationError::Malformed(
-                "it has no token, or a huge one",
+                "the token is missing or too large",
             ));
         }
         let cluster = self.find(&shown.cluster).ok_or_else(|| {
             let name: String = shown.cluster.chars().take(64).collect();
             AttestationError::Refused(format!(
-                "the Kubernetes cluster {name:?} is not set up on this server: run `mintmark kubernetes connect NAME`, \
-                 name it in the server's attestation.k8s_psat.clusters, or correct the agent's `cluster`"
+                "the Kubernetes cluster {name:?} is not configured on this server: run `mintmark kubernetes \
+                 connect NAME`, add it to the server's attestation.k8s_psat.clusters, or correct the agent's \
+                 `cluster`"
             ))
         })?;
         let attesting = cluster.attest(trust_domain, &shown.token, node.rate_limit_address());
         match tokio::time::timeout(TIMEOUT, attesting).await {
             Ok(attested) => attested,
             Err(_) => Err(cluster.unconfirmed(&format!(
-                "has not answered within {} s: the agent tries again",
+                "did not respond within {} s: the agent will retry",
                 TIMEOUT.as_secs()
             ))),
         }
@@ -200,11 +201,11 @@ impl KubernetesCluster {
                 tracing::info!(
                     cluster = self.settings.name,
                     reason = review.error,
-                    "a Kubernetes API does not accept a node's token"
+                    "the Kubernetes API rejected a node's token"
                 );
             }
             let cause = explain_refused_token(token, audiences, self.clock.now());
-            let problem = format!("the token is not accepted; {cause}");
+            let problem = format!("the token was rejected; {cause}");
             return Err(self.settings.refusal_error(&problem));
         }
         Ok(review)
@@ -217,7 +218,7 @@ impl KubernetesCluster {
     ) -> Result<T, AttestationError> {
         self.api.get(path).await.map_err(|error| {
             if error.is_not_found() {
-                let problem = format!("{what} of the token does not exist any more");
+                let problem = format!("{what} named in the token no longer exists");
                 self.settings.refusal_error(&problem)
             } else {
                 self.unasked(&error)
@@ -240,15 +241,15 @@ impl KubernetesCluster {
             tracing::warn!(
                 cluster,
                 error = error_text::describe_with_causes(error),
-                "a node's token cannot be reviewed"
+                "failed to review a node's token"
             );
         }
         self.unconfirmed(match error {
             KubernetesError::Status { status, .. } if matches!(status.as_u16(), 401 | 403) => {
-                "refuses this server: its service account needs the roles in docs/node-attestation.md"
+                "denied this server access: its service account needs the roles in docs/node-attestation.md"
             }
-            KubernetesError::Http(_) => "does not answer this server, whose log says why",
-            _ => "cannot be asked by this server, whose log says why",
+            KubernetesError::Http(_) => "did not respond to this server: see the server's log",
+            _ => "cannot be queried: see the server's log",
         })
     }
 }

@@ -221,7 +221,7 @@ impl Verified<NodeEvidence> {
 pub enum AttestationError {
     /// No attestor is configured for this method.
     #[error(
-        "attestation type {method:?} is not set up on this server, which accepts {accepted_methods}"
+        "attestation type {method:?} is not configured on this server, which accepts {accepted_methods}"
     )]
     UnknownMethod {
         /// The method that the node requested.
@@ -243,6 +243,6 @@ pub enum AttestationError {
 fn selector(method: &str, parts: &[&str]) -> Result<Selector, AttestationError> {
     Selector::new(method, parts.join(":")).map_err(|error| {
         let name = parts.first().unwrap_or(&"");
-        AttestationError::Refused(format!("{name} cannot be a selector: {error}"))
+        AttestationError::Refused(format!("{name} is not a valid selector: {error}"))
     })
 }

@@ -20,36 +20,36 @@ use self::provider::ProviderError;
 #[derive(Debug, Error)]
 pub enum SignInError {
     /// The cluster has no identity provider.
-    #[error("no identity provider is set up: people sign in here with API keys only")]
+    #[error("no identity provider is configured: this cluster accepts only API keys for sign-in")]
     NoProvider,
     /// The provider is unreachable or returned an invalid response.
     #[error(transparent)]
     Provider(#[from] ProviderError),
-    #[error("the ID token is not accepted")]
+    #[error("the ID token was rejected")]
     Token(#[from] IdTokenError),
     /// The ID token is bound to another key, or is being replayed.
-    #[error("the ID token was not made for this key, or was used already")]
+    #[error("the ID token is not bound to this key, or has already been used")]
     TokenKeyMismatch,
     /// The ID token is too old for a renewal.
-    #[error("the ID token was issued at {at}: a renewal needs a new one")]
+    #[error("the ID token was issued at {at}: renewal requires a new token")]
     TokenTooOld {
         /// When it was issued.
         at: Timestamp,
     },
     /// The ID token's subject is not the session's user.
-    #[error("the ID token is of another person than the session")]
+    #[error("the ID token and the session belong to different users")]
     SubjectMismatch,
     /// The provider sent the groups as a distributed claim.
     #[error(
-        "the provider left out the claim {claim:?}, because the person is in too many groups: let it send the groups \
-         that are assigned to this client only"
+        "the identity provider omitted the claim {claim:?} because the user is in too many groups: configure it \
+         to send only the groups assigned to this client"
     )]
     GroupsNotInToken { claim: String },
     /// The API key is unknown, expired or revoked.
-    #[error("the API key does not exist, has ended or was revoked")]
+    #[error("the API key does not exist, has expired or was revoked")]
     InvalidApiKey,
     /// There is no session to renew.
-    #[error("the session is over")]
+    #[error("the session has ended")]
     SessionEnded,
 }
 

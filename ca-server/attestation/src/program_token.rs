@@ -24,12 +24,10 @@ use crate::operator::provider::{OidcProvider, ProviderError};
 #[derive(Debug, Error)]
 pub enum ProgramTokenError {
     /// The input is not a signed JWT.
-    #[error("this is no signed token: a JWT has three parts with dots between them")]
+    #[error("the token is not a signed JWT: expected three parts separated by dots")]
     Malformed,
     /// The token's issuer has not been added.
-    #[error(
-        "the token is from the issuer {issuer:?}, which this cluster does not know; it knows {known_issuers}"
-    )]
+    #[error("the token is from the unknown issuer {issuer:?}; configured issuers: {known_issuers}")]
     UnknownIssuer {
         issuer: String,
         /// The URLs of the known issuers.
@@ -42,12 +40,12 @@ pub enum ProgramTokenError {
     #[error(transparent)]
     Issuer(#[from] ProviderError),
     /// The keys that an admin provided can no longer be parsed.
-    #[error("the keys of issuer {issuer_name} cannot be read")]
+    #[error("cannot read the keys of issuer {issuer_name}")]
     UnreadableIssuerKeys {
         issuer_name: String,
         source: ProviderKeysError,
     },
-    #[error("the token of issuer {issuer_name} is not accepted")]
+    #[error("the token from issuer {issuer_name} was rejected")]
     TokenRejected {
         issuer_name: String,
         source: IdTokenError,
@@ -107,7 +105,7 @@ impl ProgramTokenVerifier {
             return Err(ProgramTokenError::UnknownIssuer {
                 issuer: claimed.chars().take(200).collect(),
                 known_issuers: match known.is_empty() {
-                    true => "none: an admin adds one with `mintmark issuer add`".to_owned(),
+                    true => "none (an admin can add one with `mintmark issuer add`)".to_owned(),
                     false => known.join(", "),
                 },
             });

@@ -83,11 +83,11 @@ impl ServerPodVerifier {
         token: &str,
     ) -> Result<Verified<ServerPodEvidence>, AttestationError> {
         if token.is_empty() || token.len() > TOKEN_MAX {
-            return Err(AttestationError::Malformed("it is no token of a pod"));
+            return Err(AttestationError::Malformed("it is not a pod token"));
         }
         match tokio::time::timeout(TIMEOUT, self.ask(token)).await {
             Ok(verified) => verified,
-            Err(_) => Err(unconfirmed("has not answered in time")),
+            Err(_) => Err(unconfirmed("did not respond in time")),
         }
     }
 
@@ -109,12 +109,12 @@ impl ServerPodVerifier {
             .iter()
             .any(|one| one == SERVER_TOKEN_AUDIENCE);
         if !review.authenticated || !is_ours {
-            return Err(refused("the token is expired, or not for servers"));
+            return Err(refused("the token has expired or has the wrong audience"));
         }
         let own_namespace = self.api.own_namespace().map_err(|error| unasked(&error))?;
         let owner = review.user.service_account().zip(review.user.pod());
         let Some(((namespace, _), (name, uid))) = owner else {
-            return Err(refused("the token is for no pod"));
+            return Err(refused("the token is not bound to a pod"));
         };
         let number = pod_ordinal(&self.stateful_set, name);
         let Some(number) = number.filter(|_| namespace == own_namespace) else {
@@ -132,7 +132,7 @@ impl ServerPodVerifier {
             return Err(self.not_ours(name));
         }
         if number >= set.spec.replicas {
-            let problem = format!("{name} is about to be removed: the servers become fewer");
+            let problem = format!("{name} is about to be removed: the StatefulSet is scaling down");
             return Err(refused(&problem));
         }
         Ok(Verified(ServerPodEvidence {
@@ -145,7 +145,7 @@ impl ServerPodVerifier {
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AttestationError> {
         self.api.get(path).await.map_err(|error| {
             if error.is_not_found() {
-                return refused("the pod of the token does not exist any more");
+                return refused("the token's pod no longer exists");
             }
             unasked(&error)
         })
@@ -153,7 +153,7 @@ impl ServerPodVerifier {
 
     fn not_ours(&self, pod: &str) -> AttestationError {
         let set = &self.stateful_set;
-        refused(&format!("{pod} is no pod of the StatefulSet {set}"))
+        refused(&format!("{pod} does not belong to the StatefulSet {set}"))
     }
 }
 
@@ -168,8 +168,8 @@ fn unconfirmed(problem: &str) -> AttestationError {
 /// Logs the full error and returns only a summary, because the caller is unauthenticated.
 fn unasked(error: &KubernetesError) -> AttestationError {
     let error = describe_with_causes(error);
-    tracing::warn!(error, "the token of a new server cannot be reviewed");
-    unconfirmed("cannot be asked by this server, whose log says why")
+    tracing::warn!(error, "failed to review a joining server's token");
+    unconfirmed("cannot be queried: see the server's log")
 }
 
 #[cfg(test)]
@@ -241,11 +241,14 @@ mod tests {
         assert!(scaled.contains("about to be removed"), "{scaled}");
         let other = verify("web-1", |_| {}).await.unwrap_err();
         assert!(
-            other.contains("no pod of the StatefulSet ca-server"),
+            other.contains("not belong to the StatefulSet ca-server"),
             "{other}"
         );
         let similar = verify("ca-server-01", |_| {}).await.unwrap_err();
-        assert!(similar.contains("no pod of the StatefulSet"), "{similar}");
+        assert!(
+            similar.contains("not belong to the StatefulSet"),
+            "{similar}"
+        );
         type WorldChange = fn(&mut Value);
         let changes: [(&str, WorldChange); 6] = [
             ("a refused token", |world| {

@@ -38,7 +38,7 @@ impl RawSettings {
     pub fn check(&self, report_fault: &mut ConfigFaultReporter<'_>) -> Option<Settings> {
         // A template that yields an empty list must not silently disable the check.
         if self.ca_bundle_paths.as_ref().is_some_and(Vec::is_empty) {
-            let problem = "is empty: name the files with the manufacturers' CAs, or remove the key";
+            let problem = "is empty: list the manufacturers' CA files, or remove the setting";
             report_fault("attestation.tpm.ca_bundle_paths", problem.to_owned());
             return None;
         }
@@ -70,7 +70,7 @@ impl Settings {
             let text = disk.read(file).map_err(|error| describe(&error))?;
             let found = parse_certificates(&text).map_err(|error| describe(&error))?;
             if found.is_empty() {
-                return Err(format!("{} has no certificate in PEM", file.display()));
+                return Err(format!("{} contains no PEM certificate", file.display()));
             }
             all.extend(found);
         }
@@ -101,7 +101,7 @@ impl Attestor {
         let authorities = self.settings.read_authorities(&*self.host.disk);
         let authorities = authorities.map_err(|error| {
             if request_log::may_log_server_state(&error) {
-                tracing::warn!(error, "no node can attest with its TPM");
+                tracing::warn!(error, "TPM attestation is unavailable");
             }
             AttestationError::VerifierUnavailable(
                 "this server cannot read attestation.tpm.ca_bundle_paths: run `mintmark doctor` on it"
@@ -152,8 +152,8 @@ impl NodeAttestor for Attestor {
         let response = node.challenge(challenge.to_bytes()).await?;
         verify_slices_are_equal(&response, &bind(&secret, &node.key_sha256())).map_err(|_| {
             AttestationError::Refused(
-                "the response to the TPM challenge is wrong, or is for another agent key: connect the agent directly \
-                 to the servers"
+                "the response to the TPM challenge is invalid, or is for a different agent key: connect the \
+                 agent directly to the servers"
                     .to_owned(),
             )
         })?;
@@ -238,7 +238,10 @@ mod tests {
         ];
         for answer in wrong {
             let error = attest(&attestor, &payload, answer).await.unwrap_err();
-            assert!(error.to_string().contains("challenge is wrong"), "{error}");
+            assert!(
+                error.to_string().contains("challenge is invalid"),
+                "{error}"
+            );
         }
     }
 

@@ -85,8 +85,9 @@ impl NodeAttestor for X509PopAttestor {
         payload: &[u8],
         node: &mut dyn AttestingNode,
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
-        let chain = read_payload(payload)
-            .map_err(|_| AttestationError::Malformed("it names no certificates in JSON"))?;
+        let chain = read_payload(payload).map_err(|_| {
+            AttestationError::Malformed("expected JSON with a list of certificates")
+        })?;
         let authorities = self.authorities()?;
         let now = self.host.clock.now();
         let settings = &self.settings;
@@ -115,7 +116,7 @@ impl X509PopAttestor {
                 .cluster_authorities()
                 .ok_or_else(|| {
                     AttestationError::VerifierUnavailable(
-                        "there is no cluster yet: try again".to_owned(),
+                        "the cluster is not initialized yet: try again".to_owned(),
                     )
                 })?;
             return Ok(NodeAuthorities::Cluster(trust));
@@ -131,10 +132,10 @@ impl X509PopAttestor {
                 Err(error) => {
                     let file = file.display().to_string();
                     if request_log::may_log_server_state(&file) {
-                        tracing::warn!(file, error, "no node can attest by its certificate");
+                        tracing::warn!(file, error, "x509pop attestation is unavailable");
                     }
                     return Err(AttestationError::VerifierUnavailable(
-                        "this server cannot read its ca_bundle_paths, and its log says why"
+                        "this server cannot read its ca_bundle_paths: see the server's log"
                             .to_owned(),
                     ));
                 }
@@ -177,7 +178,9 @@ impl X509PopSettings {
                     .collect();
                 shown(trust_domain, agent_id, &verify_by(chain, &anchors, now)?)
             }
-            _ => Err(AttestationError::Malformed("it is for another mode")),
+            _ => Err(AttestationError::Malformed(
+                "it does not match the configured mode",
+            )),
         }
     }
 }
@@ -195,8 +198,8 @@ impl ExchangeableSvids {
         agent_id.ok_or_else(|| {
             let prefix = &self.svid_prefix;
             refused(&format!(
-                "its SPIFFE ID does not begin with spiffe://{trust_domain}{prefix}: give the node an entry with such an ID, \
-                 or change svid_prefix on the servers"
+                "its SPIFFE ID does not start with spiffe://{trust_domain}{prefix}: create an entry with such an \
+                 ID for the node, or change svid_prefix on the servers"
             ))
         })
     }
@@ -206,17 +209,17 @@ impl ExchangeableSvids {
 fn check_size(chain: &[CertificateDer<'_>]) -> Result<(), AttestationError> {
     if chain.is_empty() || chain.len() > INTERMEDIATES_MAX + 1 {
         return Err(AttestationError::Malformed(
-            "it has no certificate, or more than 4 besides the node's",
+            "expected the node's certificate and at most 4 intermediates",
         ));
     }
     for der in chain {
         let parts = CertificateParts::parse(der)
-            .map_err(|_| AttestationError::Malformed("a certificate cannot be read"))?;
+            .map_err(|_| AttestationError::Malformed("cannot parse a certificate"))?;
         let key = PublicKeyParts::parse(parts.tbs.spki)
-            .map_err(|_| AttestationError::Malformed("the key of a certificate cannot be read"))?;
+            .map_err(|_| AttestationError::Malformed("cannot parse a certificate's public key"))?;
         if key.has_algorithm(&alg_id::RSA_ENCRYPTION) && key.key.len() > RSA_KEY_MAX {
             return Err(AttestationError::Malformed(
-                "an RSA key has more than 8192 bits",
+                "an RSA key is larger than 8192 bits",
             ));
         }
     }
@@ -289,12 +292,12 @@ fn fingerprint(der: &[u8]) -> String {
 }
 
 fn refused(problem: &str) -> AttestationError {
-    AttestationError::Refused(format!("the node's certificate is not accepted: {problem}"))
+    AttestationError::Refused(format!("the node's certificate was rejected: {problem}"))
 }
 
 fn refused_key(error: PossessionError) -> AttestationError {
     match error {
-        PossessionError::Malformed => AttestationError::Malformed("a challenge has no good answer"),
+        PossessionError::Malformed => AttestationError::Malformed("invalid challenge response"),
         error => refused(&error.to_string()),
     }
 }

@@ -23,13 +23,13 @@ const FOLLOWER_SIGNING_DELAY: Duration = Duration::from_secs(15);
 /// An error signing a checkpoint.
 #[derive(Debug, Error)]
 enum CheckpointJobError {
-    #[error("the log key is not usable")]
+    #[error("the audit log's signing key is unusable")]
     Keyring(#[from] KeyringError),
     /// The command could not be proposed.
-    #[error("the log did not take the checkpoint")]
+    #[error("failed to commit the checkpoint")]
     Propose(#[from] ProposeError),
     /// The replicated state rejected the checkpoint.
-    #[error("the checkpoint was refused: {0}")]
+    #[error("the checkpoint was rejected: {0}")]
     Refused(String),
 }
 
@@ -61,7 +61,7 @@ async fn run(consensus: Consensus, log_key: AuditLogKey, mut schedule: PeriodicS
         }
         match sign(&consensus, &log_key).await {
             Ok(()) => due_since = None,
-            Err(error) => tracing::debug!(%error, "no checkpoint was signed"),
+            Err(error) => tracing::debug!(%error, "failed to sign a checkpoint"),
         }
     }
 }

@@ -56,7 +56,7 @@ impl DetectionMetrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "detection_last_finding_timestamp_seconds",
-            "When a detection rule last found something while this server led, Unix seconds",
+            "Time of a detection rule's last match while this server was the leader, in Unix seconds",
             self.0.clone(),
         );
     }
@@ -73,13 +73,13 @@ impl DetectionMetrics {
 /// An error in a detection run, which is retried.
 #[derive(Debug, Error)]
 enum DetectionError {
-    #[error("the log cannot be read")]
+    #[error("cannot read the audit log")]
     Leaves(#[from] LeavesError),
-    #[error("the log cannot be read")]
+    #[error("cannot read the audit log")]
     Document(#[from] DocumentError),
-    #[error("the findings cannot be recorded")]
+    #[error("cannot record the findings")]
     Propose(#[from] ProposeError),
-    #[error("the findings were refused: {0}")]
+    #[error("the findings were rejected: {0}")]
     Refused(String),
 }
 
@@ -109,7 +109,7 @@ impl DetectionJob {
                 watched = None;
             } else if let Err(error) = self.look(&mut watched).await {
                 let error = describe_with_causes(&error);
-                tracing::debug!(error, "detection rules try again");
+                tracing::debug!(error, "failed to evaluate detection rules; retrying");
                 watched = None;
             }
         }
@@ -204,9 +204,9 @@ impl DetectionJob {
             let (rule, level, leaf) = (&finding.rule, finding.level, finding.leaf);
             let (party, title) = (&finding.party, &finding.title);
             if matches!(level, "informational" | "low") {
-                tracing::info!(rule, level, leaf, party, "a detection rule found: {title}");
+                tracing::info!(rule, level, leaf, party, "detection rule matched: {title}");
             } else {
-                tracing::warn!(rule, level, leaf, party, "a detection rule found: {title}");
+                tracing::warn!(rule, level, leaf, party, "detection rule matched: {title}");
             }
             self.metrics.note(&finding, now);
         }
@@ -216,7 +216,7 @@ impl DetectionJob {
     async fn withhold(&self, finding: &Finding) -> Result<(), DetectionError> {
         let (rule, party) = (&finding.rule, &finding.party);
         let Some(operator) = operator_in(party) else {
-            tracing::warn!(rule, party, "only operators can be kept out by a rule");
+            tracing::warn!(rule, party, "a detection rule can lock out only operators");
             return Ok(());
         };
         let body = Body::WithholdAccess(WithholdAccess {
@@ -224,7 +224,7 @@ impl DetectionJob {
             rule: rule.clone(),
         });
         if let Some(why) = self.propose(body).await? {
-            tracing::warn!(rule, party, why, "an operator was not kept out");
+            tracing::warn!(rule, party, why, "failed to lock out an operator");
         }
         Ok(())
     }

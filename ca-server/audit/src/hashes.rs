@@ -49,23 +49,23 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Error)]
 pub enum HashesError {
-    #[error("the hashes of the audit log cannot be read or written")]
+    #[error("cannot read or write the audit log's hashes")]
     Store(#[from] StoreError),
-    #[error("the audit leaves cannot be read")]
+    #[error("cannot read audit events")]
     Leaves(#[from] LeavesError),
     /// The local leaves do not hash to the replicated root.
-    #[error("the first {size} audit leaves of this server are not those of the cluster")]
+    #[error("this server's first {size} audit events differ from the cluster's")]
     Diverged {
         /// Size of the tree that was compared.
         size: u64,
     },
     /// Not all of these leaves have hashes yet.
-    #[error("hashes of {size} leaves are not recorded yet")]
+    #[error("the hashes for tree size {size} are not recorded yet")]
     NotRecorded {
         /// Size of the requested tree.
         size: u64,
     },
-    #[error("the proof cannot be made")]
+    #[error("cannot build the proof")]
     Proof(#[source] ProofError),
 }
 
@@ -301,7 +301,7 @@ impl LeafHashes for HashStore {
             Err(error) => {
                 tracing::warn!(
                     error = describe_with_causes(&error),
-                    "hashes of audit leaves cannot be read"
+                    "cannot read audit event hashes"
                 );
                 Vec::new()
             }
@@ -433,13 +433,13 @@ impl HashRecorder {
                     tokio::time::sleep(LINGER).await;
                 }
                 Err(HashesError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
-                    tracing::debug!(leaf, "audit leaves are still being fetched");
+                    tracing::debug!(leaf, "audit events are still being fetched");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => {
                     // From here on, readers compute hashes from the leaves and the server keeps serving. It stops only
                     // if a disk write failed.
-                    tracing::error!(%error, "hashes of the audit log are no longer recorded");
+                    tracing::error!(%error, "stopped recording audit log hashes");
                     return;
                 }
             }

@@ -144,7 +144,7 @@ impl AuditLog {
                 if let Err(error) = search.reindex(leaves).await {
                     tracing::warn!(
                         error = describe_with_causes(&error),
-                        "lost audit leaves are still in the search index"
+                        "lost audit events are still in the search index"
                     );
                 }
             }

@@ -42,7 +42,7 @@ pub enum LogClient {
 #[derive(Debug, Error)]
 pub enum TileError {
     /// The tile is not covered by a checkpoint.
-    #[error("the signed log has {checkpoint_size} leaves, and none of them belong there")]
+    #[error("the tile is beyond the latest checkpoint (tree size {checkpoint_size})")]
     NotCheckpointed {
         /// The size of the latest checkpoint.
         checkpoint_size: u64,
@@ -51,10 +51,10 @@ pub enum TileError {
     #[error("this server does not have that part of the log yet")]
     NotRecorded,
     /// The tile's leaves have been erased.
-    #[error("the time of these leaves is over: only their hashes are kept")]
+    #[error("these audit events are past their retention period: only their hashes remain")]
     Erased,
     /// The tile cannot be read.
-    #[error("that part of the log cannot be read")]
+    #[error("cannot read that part of the audit log")]
     Unreadable(#[source] HashesError),
 }
 

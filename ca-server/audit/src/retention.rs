@@ -80,13 +80,13 @@ impl RetentionClass {
 #[derive(Debug, Error)]
 pub enum RetentionError {
     /// The leaves cannot be read or written.
-    #[error("the audit leaves cannot be read or written")]
+    #[error("cannot read or write audit events")]
     Leaves(#[from] LeavesError),
     /// The search index failed.
-    #[error("the search index cannot be used")]
+    #[error("the search index is unavailable")]
     Search(#[from] SearchError),
     /// The progress file cannot be written.
-    #[error("{path} cannot be written")]
+    #[error("cannot write {path}")]
     ProgressFileWrite {
         path: PathBuf,
         /// The underlying I/O error.
@@ -144,10 +144,7 @@ impl RetentionJob {
                     is_blocked_by_peers: is_waiting,
                 }) => {
                     if count > 0 {
-                        tracing::info!(
-                            count,
-                            "audit leaves were erased, because their time is over"
-                        );
+                        tracing::info!(count, "erased audit events past their retention period");
                     }
                     rounds_waited = match is_waiting {
                         true => rounds_waited.saturating_add(1),
@@ -157,14 +154,15 @@ impl RetentionJob {
                         tracing::warn!(
                             first = needed,
                             server = by,
-                            "old audit leaves are not erased yet, because another server or one of its audit sinks still \
-                             needs them; if `mintmark cluster status` shows that this server answers, check its log"
+                            "expired audit events are not erased yet, because another server or one of its audit \
+                             sinks still needs them; if `mintmark cluster status` shows that server as \
+                             reachable, check its log"
                         );
                     }
                 }
                 Err(error) => tracing::warn!(
                     error = %mintmark_runtime::error_text::describe_with_causes(&error),
-                    "audit leaves whose time is over were not erased; trying again soon"
+                    "failed to erase expired audit events; retrying"
                 ),
             }
         }

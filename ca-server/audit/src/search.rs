@@ -61,7 +61,7 @@ const INTERRUPTED: StoreError = StoreError::Interrupted { file: SEARCH_FILE };
 #[derive(Debug, Error)]
 pub enum SearchError {
     /// The index is still being built.
-    #[error("the search index of the audit log has {indexed} of {size} leaves so far")]
+    #[error("the audit log's search index covers only {indexed} of {size} events so far")]
     NotReady {
         /// Number of leaves in the index.
         indexed: u64,
@@ -69,10 +69,10 @@ pub enum SearchError {
         size: u64,
     },
     /// The index cannot be read.
-    #[error("the search index of the audit log cannot be read")]
+    #[error("cannot read the audit log's search index")]
     Index(#[from] StoreError),
     /// The leaves cannot be read.
-    #[error("the log cannot be read")]
+    #[error("cannot read the audit log")]
     Leaves(#[from] LeavesError),
 }
 
@@ -455,18 +455,18 @@ impl IndexUpdater {
             match self.catch_up().await {
                 Ok(size) => {
                     if std::mem::take(&mut is_failing) {
-                        tracing::info!("the audit log is indexed again");
+                        tracing::info!("audit log indexing has recovered");
                     }
                     self.index.leaves.wait_for_growth(size).await;
                     tokio::time::sleep(LINGER).await;
                 }
                 Err(SearchError::Leaves(LeavesError::NotFetchedYet(leaf))) => {
-                    tracing::debug!(leaf, "audit leaves are still being fetched");
+                    tracing::debug!(leaf, "audit events are still being fetched");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut is_failing, true) {
-                        tracing::error!(%error, "the audit log cannot be indexed, so searches fail until the disk works again");
+                        tracing::error!(%error, "cannot index the audit log; searches will fail until the disk recovers");
                     }
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -535,7 +535,7 @@ impl IndexUpdater {
             self.index.size.send_replace(known);
             return Ok(());
         }
-        tracing::info!("the search index of the audit log is of another log, and is made again");
+        tracing::info!("the search index belongs to a different audit log; rebuilding it");
         let mut indexed = self.index.indexed();
         indexed.shelf.remove_all();
         indexed.summaries.clear();

@@ -70,13 +70,15 @@ pub struct SinkLeaf {
 #[derive(Debug, Error)]
 pub enum SinkError {
     /// The log cannot be read.
-    #[error("the log cannot be read")]
+    #[error("cannot read the audit log")]
     Leaves(#[from] LeavesError),
     /// A leaf cannot be decoded.
     #[error(transparent)]
     Document(#[from] DocumentError),
     /// The sink contains a different log.
-    #[error("it holds the log {found}, and this server writes {origin}; give it another place")]
+    #[error(
+        "it contains the log {found}, but this server writes {origin}; configure a different destination"
+    )]
     LogOriginMismatch {
         /// Origin of the log in the sink.
         found: String,
@@ -84,13 +86,13 @@ pub enum SinkError {
         origin: String,
     },
     /// The sink's last leaf differs from the one in the log.
-    #[error("its leaf {index} is not the one in the log; give it another place")]
+    #[error("its event {index} does not match the audit log; configure a different destination")]
     LastLeafDiffers {
         /// Index of the last leaf in the sink.
         index: u64,
     },
     /// The sink's contents cannot be appended to.
-    #[error("{resource} cannot be continued: {problem}")]
+    #[error("cannot resume exporting to {resource}: {problem}")]
     Unusable {
         resource: String,
         problem: &'static str,
@@ -99,13 +101,13 @@ pub enum SinkError {
     #[error("{resource} is in use by another process")]
     InUse { resource: String },
     /// The receiver asked the sender to back off.
-    #[error("{resource} asks for a pause of {} s", retry_after.as_secs())]
+    #[error("{resource} requested a retry after {} s", retry_after.as_secs())]
     Busy {
         resource: String,
         retry_after: Duration,
         source: Box<dyn Error + Send + Sync>,
     },
-    #[error("{resource} cannot be used")]
+    #[error("cannot use {resource}")]
     Failed {
         resource: String,
         source: Box<dyn Error + Send + Sync>,
@@ -212,28 +214,29 @@ struct SinkLabel {
 impl SinkMetrics {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
-        let lag = "Committed leaves that an audit sink does not have yet";
+        let lag = "Committed audit events not yet delivered to a sink";
         registry.register("audit_sink_lag_leaves", lag, self.lag.clone());
         let first_missing =
-            "Time of the first leaf that an audit sink does not have; 0: it has all";
+            "Time of the oldest audit event not yet delivered to a sink, or 0 if there is none";
         registry.register(
             "audit_sink_first_missing_timestamp_seconds",
             first_missing,
             self.first_missing.clone(),
         );
-        let refused = "Leaves replaced by placeholders, because an audit sink kept refusing them";
+        let refused =
+            "Audit events replaced by placeholders because a sink repeatedly rejected them";
         registry.register(
             "audit_sink_refused_leaves",
             refused,
             self.refused_counter.clone(),
         );
-        let delivered = "Leaves that an audit sink took";
+        let delivered = "Audit events delivered to a sink";
         registry.register(
             "audit_sink_delivered_leaves",
             delivered,
             self.delivered.clone(),
         );
-        let failures = "Failures of an audit sink";
+        let failures = "Audit sink failures";
         registry.register("audit_sink_failures", failures, self.failures.clone());
     }
 
@@ -379,7 +382,7 @@ impl SinkTask {
             };
             let name = self.sink.name();
             let why = format!(
-                "{name} does not take the audit log: {}",
+                "cannot export the audit log to {name}: {}",
                 describe_with_causes(&error)
             );
             self.problems.lock().insert(name.to_owned(), why);
@@ -387,7 +390,7 @@ impl SinkTask {
                 sink = name,
                 error = %describe_with_causes(&error),
                 pause_ms = pause.as_millis(),
-                "an audit sink does not take leaves; nothing else waits for it"
+                "failed to export events to an audit sink; other operations are unaffected"
             );
             if shutdown
                 .run_until_cancelled(tokio::time::sleep(pause))

@@ -33,15 +33,15 @@ pub struct LogHead {
 #[derive(Debug, Error)]
 pub enum LeavesError {
     /// They are being fetched from other servers.
-    #[error("audit leaf {0} is not on this server yet")]
+    #[error("audit event {0} is not on this server yet")]
     NotFetchedYet(u64),
     /// The range extends past the end of the log.
-    #[error("the audit log has {size} leaves")]
+    #[error("the audit log has {size} events")]
     BeyondEnd {
         /// Number of leaves.
         size: u64,
     },
-    #[error("the audit leaves cannot be read")]
+    #[error("cannot read audit events")]
     Store(#[source] Box<dyn Error + Send + Sync>),
 }
 
@@ -131,14 +131,14 @@ pub struct LeafChunk {
 /// The reason that a stream of leaves failed.
 #[derive(Debug, Error)]
 pub enum TailError {
-    #[error("leaf {start} is outside the log, which has {size} leaves")]
+    #[error("event {start} is out of range: the audit log has {size} events")]
     OutOfRange {
         /// Index of the first requested leaf.
         start: u64,
         /// Number of leaves in the log.
         size: u64,
     },
-    #[error("the log cannot be read")]
+    #[error("cannot read the audit log")]
     Leaves(#[from] LeavesError),
     #[error("this server is shutting down")]
     ShuttingDown,

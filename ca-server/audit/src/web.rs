@@ -43,7 +43,7 @@ pub enum ServedTiles {
 
 /// An invalid value for `listen.audit_tiles`.
 #[derive(Debug, Error)]
-#[error("is {0:?}, but is one of off, hashes, everything")]
+#[error("is {0:?}, but must be one of off, hashes, everything")]
 pub struct ParseServedTilesError(String);
 
 impl FromStr for ServedTiles {
@@ -128,7 +128,7 @@ async fn show(State(web): State<Arc<WebLog>>, uri: Uri) -> Result<Response, WebL
             if let Err(TileError::Unreadable(error)) = &tile
                 && web.lines.may_log_deduplicated("", "unreadable")
             {
-                tracing::error!(%error, "a part of the audit log cannot be shown");
+                tracing::error!(%error, "failed to serve part of the audit log");
             }
             let tile = tile?;
             Ok(answer(StatusCode::OK, BYTES, IMMUTABLE, tile))
@@ -165,19 +165,20 @@ fn answer(
 #[derive(Debug, Error)]
 enum WebLogError {
     #[error(
-        "There is nothing at this path. The log is at /audit/LOG/checkpoint, and its tiles (C2SP tlog-tiles) are in the \
-         same folder."
+        "Not found. The log is at /audit/LOG/checkpoint, and its tiles (C2SP tlog-tiles) are in the same \
+         directory."
     )]
     NoSuchPath,
     #[error(
-        "This log ended when its cluster was restored. It goes on as {0}, at /audit/{log}/checkpoint, and has a new \
-         key: ask the operator for it.", log = last_part(.0)
+        "This log ended when its cluster was restored. It continues as {0}, at /audit/{log}/checkpoint, with a \
+         new key: request it from the operator.", log = last_part(.0)
     )]
     Ended(String),
-    #[error("No checkpoint is signed yet. Try again in a few seconds.")]
+    #[error("No checkpoint has been signed yet. Try again in a few seconds.")]
     NoCheckpoint,
     #[error(
-        "The leaves name identities, and are not shown here. An operator can change that: listen.audit_tiles = \"everything\"."
+        "Audit events contain identities and are not served here. To serve them, an operator can set \
+         listen.audit_tiles = \"everything\"."
     )]
     Leaves,
     #[error(transparent)]

@@ -179,14 +179,15 @@ impl CosigningJob {
         match (was_late, is_late, witness_snapshot.mode) {
             (false, true, WitnessMode::Strict) => tracing::error!(
                 minutes,
-                "too few witnesses cosign the audit log, so new identities are refused; `mintmark cluster witnesses` shows \
-                 who is missing"
+                "too few witnesses are cosigning the audit log, so new identities are refused; `mintmark cluster \
+                 witnesses` shows which are missing"
             ),
             (false, true, _) => tracing::warn!(
                 minutes,
-                "too few witnesses cosign the audit log; `mintmark cluster witnesses` shows who is missing"
+                "too few witnesses are cosigning the audit log; `mintmark cluster witnesses` shows which are \
+                 missing"
             ),
-            (true, false, _) => tracing::info!("a quorum of witnesses cosigns the audit log again"),
+            (true, false, _) => tracing::info!("the audit log's witness quorum has recovered"),
             _ => {}
         }
     }
@@ -241,7 +242,7 @@ impl CosigningJob {
         if self.asked.remove(&witness.key.to_string()).is_some() {
             tracing::info!(
                 witness = witness.name,
-                "a witness cosigns the audit log again"
+                "a witness has resumed cosigning the audit log"
             );
         }
     }
@@ -255,7 +256,7 @@ impl CosigningJob {
         });
         if failing.problem != problem {
             let witness = &witness.name;
-            tracing::warn!(witness, problem, "a witness does not cosign the audit log");
+            tracing::warn!(witness, problem, "a witness failed to cosign the audit log");
         }
         let delay = failing.backoff.next_delay(draw_u64(&*self.host.entropy));
         failing.due = Instant::now().checked_add(delay).unwrap_or(failing.due);
@@ -281,10 +282,10 @@ impl CosigningJob {
                 Refusal::Unspecified | Refusal::Stale => {}
                 _ => tracing::error!(
                     detail = proposed.result.detail,
-                    "cosignatures of witnesses were refused"
+                    "witness cosignatures were rejected"
                 ),
             },
-            Err(error) => tracing::debug!(%error, "cosignatures are not recorded yet"),
+            Err(error) => tracing::debug!(%error, "failed to record cosignatures; retrying"),
         }
     }
 }

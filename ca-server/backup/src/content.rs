@@ -27,28 +27,28 @@ const FRAME_MAX: u32 = 4 * 1024 * 1024;
 #[derive(Debug, Error)]
 pub enum BackupContentError {
     /// Decryption failed.
-    #[error("the file cannot be decrypted")]
+    #[error("cannot decrypt the file")]
     Age(#[from] AgeError),
     /// The file is corrupt or truncated.
-    #[error("the file is damaged or cut off")]
+    #[error("the file is corrupt or truncated")]
     Io(#[from] io::Error),
     /// The file is not a backup, or was written by a newer release.
-    #[error("the file holds no backup that this release knows")]
+    #[error("the file is not in a backup format that this release supports")]
     UnknownFormat,
     /// A frame is out of order, too long or otherwise invalid.
-    #[error("the backup is damaged: {0}")]
+    #[error("the backup is corrupt: {0}")]
     Malformed(&'static str),
     /// The signature is invalid.
-    #[error("the backup is not sealed by the trust-domain key that it names")]
+    #[error("the backup's seal does not match its trust-domain key")]
     InvalidSignature(#[from] StatementError),
     /// The signing key does not match the expected pin.
-    #[error("the backup is of the trust domain with the pin {}", hex::encode(.found))]
+    #[error("the backup belongs to the trust domain with the pin {}", hex::encode(.found))]
     PinMismatch {
         /// Pin of the key that signed the backup.
         found: TrustDomainKeyPin,
     },
     /// The state cannot be decoded.
-    #[error("the state in the backup cannot be used")]
+    #[error("cannot load the state in the backup")]
     State(#[from] SnapshotError),
 }
 
@@ -75,7 +75,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
 ) -> Result<VerifiedBackup, E> {
     let mut frames = FrameReader::begin(input)?;
     let Part::Head(head) = frames.next()? else {
-        return Err(BackupContentError::Malformed("it has no head").into());
+        return Err(BackupContentError::Malformed("its header is missing").into());
     };
     let mut state = Vec::new();
     let mut tree = Frontier::new();
@@ -84,7 +84,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
             Part::State(piece) if tree.size() == 0 => {
                 state.extend(piece);
                 if state.len() as u64 > head.state_length {
-                    return Err(BackupContentError::Malformed("its state is too long").into());
+                    return Err(BackupContentError::Malformed("its state is too large").into());
                 }
             }
             Part::Leaves(part) if part.first_index == tree.size() => {
@@ -94,7 +94,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
                 on_leaves(part.first_index, part.leaves).await?;
             }
             Part::Seal(seal) => break seal,
-            _ => return Err(BackupContentError::Malformed("a frame is out of place").into()),
+            _ => return Err(BackupContentError::Malformed("a frame is out of order").into()),
         }
     };
     let pin = check_seal(&frames.before, &seal, expected_pin)?;
@@ -102,7 +102,7 @@ pub async fn read_backup<E: From<BackupContentError>>(
     let state = State::decode(&state).map_err(BackupContentError::from)?;
     let fits = state.audit_size() == tree.size() && state.audit_root() == tree.root();
     if !fits || tree.size() != head.audit_size {
-        return Err(BackupContentError::Malformed("its audit log is not that of its state").into());
+        return Err(BackupContentError::Malformed("its audit log does not match its state").into());
     }
     Ok(VerifiedBackup { head, state, pin })
 }
@@ -172,7 +172,9 @@ impl<'a, R: Read> FrameReader<'a, R> {
     fn end(self) -> Result<(), BackupContentError> {
         match self.input.read(&mut [0])? {
             0 => Ok(()),
-            _ => Err(BackupContentError::Malformed("something follows its seal")),
+            _ => Err(BackupContentError::Malformed(
+                "it has trailing data after its seal",
+            )),
         }
     }
 }

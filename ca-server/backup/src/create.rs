@@ -29,25 +29,25 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 #[derive(Debug, Error)]
 pub enum CreateBackupError {
     /// There are no recipients, or too many.
-    #[error("a backup is for 1 to {BACKUP_RECIPIENTS_MAX} keys")]
+    #[error("a backup requires 1 to {BACKUP_RECIPIENTS_MAX} recipient keys")]
     InvalidRecipientCount,
     /// The audit event could not be committed.
-    #[error("the backup cannot be recorded in the audit log: {0}")]
+    #[error("cannot record the backup in the audit log: {0}")]
     RecordInAuditLog(String),
     /// This server cannot decrypt the keys.
-    #[error("the keys cannot be opened")]
+    #[error("cannot decrypt the keys")]
     Keyring(#[from] KeyringError),
     /// Some leaves are not available on this server.
-    #[error("the audit log cannot be read")]
+    #[error("cannot read the audit log")]
     ReadAuditLog(#[from] LeavesError),
     /// Encryption failed.
-    #[error("the backup cannot be encrypted")]
+    #[error("cannot encrypt the backup")]
     Age(#[from] AgeError),
     /// The signer could not write or sign the contents.
     #[error(transparent)]
     Write(BackupError),
     /// The reader of the chunks stopped early.
-    #[error("the backup was cancelled by its receiver")]
+    #[error("the backup was cancelled by the client")]
     Cancelled,
 }
 
@@ -126,7 +126,8 @@ impl BackupSource {
         if self.consensus.read(State::format_version) < FORMAT_EPOCHS {
             tracing::warn!(
                 ?recipients,
-                "a backup is made; the audit log can say so only after `mintmark cluster finish-upgrade`"
+                "creating a backup without an audit event; backups are recorded only after `mintmark cluster \
+                 finish-upgrade`"
             );
             return None;
         }

@@ -79,7 +79,7 @@ pub async fn run_scheduled_backups(
             }
             Err(reason) => {
                 let path = path.display();
-                tracing::warn!(%path, reason, "no backup was made; it is tried again in a minute");
+                tracing::warn!(%path, reason, "scheduled backup failed; retrying in a minute");
                 let why = format!("{path}: {reason}");
                 job_failures.record_failure(ServerJob::Backup, why);
                 tokio::select! {
@@ -149,7 +149,7 @@ fn remove_files(disk: &dyn Disk, flegacy: &Path, names: impl Iterator<Item = Str
     for name in names {
         let path = flegacy.join(name);
         if let Err(error) = disk.remove_file(&path) {
-            tracing::warn!(path = %path.display(), %error, "an old backup cannot be removed");
+            tracing::warn!(path = %path.display(), %error, "failed to remove an old backup");
         }
     }
 }

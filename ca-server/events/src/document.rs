@@ -33,20 +33,20 @@ pub(crate) fn repeats_in(reason: &str) -> Option<u64> {
 #[derive(Debug, Error)]
 pub enum DocumentError {
     /// The bytes are not a valid leaf.
-    #[error("audit leaf {index} cannot be decoded")]
+    #[error("cannot decode audit event {index}")]
     NotALeaf {
         index: u64,
         source: prost::DecodeError,
     },
     /// The leaf's index does not match its position.
-    #[error("audit leaf {index} says that it is leaf {claimed_index}")]
+    #[error("audit event {index} has the wrong index {claimed_index}")]
     WrongIndex {
         index: u64,
         /// Index that the leaf claims.
         claimed_index: u64,
     },
     /// The bytes decode to a leaf, but are not its canonical encoding.
-    #[error("audit leaf {index} is not in canonical form")]
+    #[error("audit event {index} is not in canonical form")]
     NotCanonical { index: u64 },
 }
 

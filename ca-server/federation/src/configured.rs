@@ -59,8 +59,8 @@ async fn begin(host: &Host, consensus: &Consensus, domain: &ConfiguredDomain) ->
         if known.endpoint() != Some(&domain.endpoint) {
             tracing::warn!(
                 %trust_domain,
-                "the cluster fetches the bundle from another endpoint than this server's file says; if the file is right, run \
-                 `mintmark federation accept`"
+                "the cluster's bundle endpoint differs from this server's configuration; if the configuration is \
+                 correct, run `mintmark federation accept`"
             );
         }
         return true;
@@ -70,7 +70,7 @@ async fn begin(host: &Host, consensus: &Consensus, domain: &ConfiguredDomain) ->
     let bundle = match bundle.transpose() {
         Ok(bundle) => bundle,
         Err(problem) => {
-            tracing::error!(%trust_domain, problem, "the bundle that the configuration names cannot be used");
+            tracing::error!(%trust_domain, problem, "cannot use the configured bundle");
             return true;
         }
     };
@@ -86,17 +86,17 @@ async fn begin(host: &Host, consensus: &Consensus, domain: &ConfiguredDomain) ->
     let actor = Actor::server(consensus.node_id());
     match consensus.propose(body, actor, None).await {
         Err(error) => {
-            tracing::debug!(%trust_domain, %error, "the federation does not begin yet");
+            tracing::debug!(%trust_domain, %error, "cannot create the federation yet");
             false
         }
         Ok(proposed) => {
             match proposed.result.refusal() {
                 Refusal::Unspecified => {
-                    tracing::info!(%trust_domain, "federated, as the configuration says")
+                    tracing::info!(%trust_domain, "created the configured federation")
                 }
                 _ => tracing::warn!(
                     %trust_domain, reason = proposed.result.detail,
-                    "the configuration names a trust domain that this cluster does not federate with"
+                    "the configuration lists a trust domain that this cluster does not federate with"
                 ),
             }
             true

@@ -148,7 +148,7 @@ fn show(server: &BundleEndpointServer) -> Response {
             (headers, bundle.to_document()).into_response()
         }
         _ => {
-            let text = "This server may be out of date. Ask again later, or ask another one.\n";
+            let text = "This server may be out of date. Retry later, or use another server.\n";
             (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
         }
     }

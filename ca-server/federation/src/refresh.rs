@@ -186,7 +186,7 @@ impl BundleRefresher {
             .await;
         recorded.map_err(RefreshError::NotRecorded)?;
         if is_new {
-            tracing::info!(%trust_domain, sequence = bundle.sequence, "there is a new bundle");
+            tracing::info!(%trust_domain, sequence = bundle.sequence, "fetched a new federated bundle");
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl BundleRefresher {
     fn warn_about(&self, bundle: &Bundle) {
         let trust_domain = &bundle.trust_domain;
         if bundle.is_empty() {
-            tracing::warn!(%trust_domain, "its bundle has no authority any more, so nothing of it is valid");
+            tracing::warn!(%trust_domain, "the federated bundle has no authorities left, so none of its SVIDs are valid");
         }
         let others: BundleSet = self.consensus.read(|state| {
             let others = state
@@ -204,7 +204,7 @@ impl BundleRefresher {
             others.chain(state.trust_bundle()).collect()
         });
         if let Some(other) = others.domain_sharing_authority_with(bundle) {
-            tracing::warn!(%trust_domain, %other, "two trust domains have the same authority: each can name identities of the other one");
+            tracing::warn!(%trust_domain, %other, "two trust domains share an authority, so each can issue the other's identities");
         }
     }
 
@@ -215,7 +215,7 @@ impl BundleRefresher {
         let trust_domain = &target.trust_domain;
         tracing::warn!(
             %trust_domain, problem,
-            "the bundle of another trust domain is not refreshed: the last one stays, and the endpoint is asked again"
+            "failed to refresh a federated bundle; keeping the previous bundle and retrying"
         );
         let failed = RecordBundleFetch {
             trust_domain: trust_domain.to_string(),
@@ -224,7 +224,7 @@ impl BundleRefresher {
             ..RecordBundleFetch::default()
         };
         if let Err(error) = self.record(failed).await {
-            tracing::debug!(%trust_domain, error, "the problem is not recorded");
+            tracing::debug!(%trust_domain, error, "failed to record the refresh error");
         }
     }
 
@@ -311,7 +311,7 @@ pub fn warn_about_dropped_keys(bundle: &Bundle, skipped_keys: &[String]) {
     let unportable: Vec<_> = unportable.iter().map(ToString::to_string).collect();
     for key in skipped_keys.iter().chain(&limit_skipped_keys(&unportable)) {
         let trust_domain = &bundle.trust_domain;
-        tracing::warn!(%trust_domain, key, "a key of a federated bundle is not served to workloads");
+        tracing::warn!(%trust_domain, key, "a key in a federated bundle is not served to workloads");
     }
 }
 

@@ -161,7 +161,7 @@ fn parse(files: &WebCertificateFiles, content: &FileContents) -> Result<Certifie
     let chain = pem::parse_certificates(&content.certificate)
         .map_err(|error| failed(&files.certificate, &error))?;
     if chain.is_empty() {
-        return Err(failed(&files.certificate, &"it has no certificate"));
+        return Err(failed(&files.certificate, &"it contains no certificate"));
     }
     let of_key = |problem: &dyn fmt::Display| failed(&files.key, problem);
     let key = text::decode_text(&content.key).map_err(|error| of_key(&error))?;
@@ -170,7 +170,7 @@ fn parse(files: &WebCertificateFiles, content: &FileContents) -> Result<Certifie
     let certified = CertifiedKey::new(chain, key);
     match certified.keys_match() {
         Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
-            Err(of_key(&"it is not the key of the certificate"))
+            Err(of_key(&"it does not match the certificate"))
         }
         _ => Ok(certified),
     }
@@ -195,11 +195,11 @@ fn check_for_host(
     let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
     if verify_server_name(&parsed, &name).is_err() {
         return Err(format!(
-            "it is not for {host}, the host of `federation.url`"
+            "it is not valid for {host}, the host in `federation.url`"
         ));
     }
     if read.is_self_issued() {
-        return Err("it signed itself, so others have no reason to trust it".to_owned());
+        return Err("it is self-signed, so clients will not trust it".to_owned());
     }
     Ok(())
 }
@@ -277,7 +277,7 @@ async fn follow_files(
             tracing::warn!(
                 listener,
                 problem,
-                "others may not accept this certificate; its files are read again by themselves"
+                "clients may reject this certificate; its files are reloaded automatically"
             );
         }
         told = problem;

@@ -21,7 +21,7 @@ pub enum ProxyError {
          in Mintmark, and list that name in the servers' istio.clusters"
     )]
     UnknownCluster(String),
-    #[error("the service account token is not accepted: {0}")]
+    #[error("the service account token was rejected: {0}")]
     Token(&'static str),
     #[error("the Kubernetes API of cluster {cluster:?} {problem}")]
     ApiUnavailable {
@@ -41,8 +41,8 @@ pub enum ProxyError {
         node: String,
     },
     #[error(
-        "no entry gives {0} to the pod on this node: create a ClusterSPIFFEID or an entry with exactly this ID, and \
-         check that the node's agent is not banned and that the cluster may use the ID"
+        "no entry assigns {0} to the pod on this node: create a ClusterSPIFFEID or an entry with exactly this \
+         ID, and check that the node's agent is not banned and that the cluster may use the ID"
     )]
     NoEntry(SpiffeId),
     #[error(transparent)]

@@ -276,7 +276,7 @@ async fn entries_decide() {
     cluster
         .create("other-node", "/vm", "/ns/shop/sa/cart", &["k8s:sa:cart"])
         .await;
-    assert_contains(&mesh.refusal(ZTUNNEL_1, id).await, "no entry gives");
+    assert_contains(&mesh.refusal(ZTUNNEL_1, id).await, "no entry assigns");
     cluster
         .create("cart", "/nodes", "/ns/shop/sa/cart", &["k8s:sa:cart"])
         .await;

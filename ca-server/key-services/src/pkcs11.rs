@@ -121,7 +121,7 @@ impl Pkcs11Key {
             if error.kind() == io::ErrorKind::WouldBlock {
                 return self.error(
                     ErrorKind::Unavailable,
-                    "another call to the token has not ended",
+                    "another call to the token is still in progress",
                 );
             }
             let directory = directory.display();

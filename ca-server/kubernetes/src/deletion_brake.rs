@@ -48,7 +48,7 @@ impl<K: Ord> DeletionBrake<K> {
                 count,
                 total,
                 delay_seconds = CONFIRMATION_DELAY.as_secs(),
-                "a list from Kubernetes omits many objects; their deletion waits for a second list"
+                "a Kubernetes list omitted many objects; deferring their deletion until a second list confirms it"
             );
         }
         self.held.extend(obsolete);

@@ -241,7 +241,10 @@ impl EntryReconciler {
             Ok(refused) => refused,
             Err(error) => {
                 let error = describe_with_causes(&error);
-                tracing::debug!(error, "entries of Kubernetes resources are not changed yet");
+                tracing::debug!(
+                    error,
+                    "failed to reconcile entries from Kubernetes resources; retrying"
+                );
                 view.dirty_owner_uids.extend(plans.into_keys());
                 tokio::time::sleep(RETRY_DELAY).await;
                 return;

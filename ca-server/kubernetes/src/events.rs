@@ -72,7 +72,7 @@ pub async fn record_warning(
             reason,
             text = message,
             error,
-            "an event could not be recorded"
+            "failed to record a Kubernetes event"
         );
     }
 }

@@ -97,7 +97,7 @@ impl FederatedDomainSpec {
             }
             other => {
                 return Err(format!(
-                    "bundleEndpointProfile.type is {other:?}, but https_web or https_spiffe is needed"
+                    "bundleEndpointProfile.type is {other:?}, but must be https_web or https_spiffe"
                 ));
             }
         };
@@ -256,7 +256,7 @@ impl FederationReconciler {
         match self.consensus.read(fetch_problem).as_deref() {
             None => {}
             Some("") => return Ok(()),
-            Some(problem) => return Err(format!("the bundle cannot be fetched: {problem}")),
+            Some(problem) => return Err(format!("cannot fetch the bundle: {problem}")),
         }
         // Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
         let bundle = self.consensus.read(|state| {
@@ -290,7 +290,7 @@ impl FederationReconciler {
             Ok(_) => Ok(()),
             Err(ProposeError::Format(refusal)) => Err(refusal.to_string()),
             Err(error) => {
-                tracing::debug!(%error, "a federation of a Kubernetes resource is not changed yet");
+                tracing::debug!(%error, "failed to reconcile a federation from a Kubernetes resource; retrying");
                 Ok(())
             }
         }

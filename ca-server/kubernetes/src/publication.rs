@@ -24,7 +24,7 @@ use self::config_map::{ConfigMapTarget, RawConfigMap};
 
 /// An error publishing the bundle.
 #[derive(Debug, Error)]
-#[error("{publisher} cannot be written")]
+#[error("cannot write {publisher}")]
 pub struct PublishError {
     /// The destination.
     pub publisher: String,
@@ -55,10 +55,10 @@ struct PublisherLabel {
 
 impl PublicationMetrics {
     pub fn register(&self, registry: &mut Registry) {
-        let help = "When this server last published the trust bundle, Unix seconds";
+        let help = "Time at which this server last published the trust bundle, in Unix seconds";
         let name = "bundle_published_timestamp_seconds";
         registry.register(name, help, self.published.clone());
-        let help = "Times that the trust bundle could not be published";
+        let help = "Failed attempts to publish the trust bundle";
         registry.register("bundle_publish_failures", help, self.failures.clone());
     }
 

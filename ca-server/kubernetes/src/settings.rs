@@ -124,7 +124,7 @@ impl RawKubernetes {
         // Only the cluster name is being validated, so any trust domain will do.
         let sample = TrustDomain::parse("example.org").ok();
         if sample.is_some_and(|domain| cluster.agent_id(&domain, "uid").is_none()) {
-            let problem = "cannot stand in a SPIFFE ID: use letters, digits and -._ only";
+            let problem = "is not valid in a SPIFFE ID: use only letters, digits and -._";
             report_problem("kubernetes.cluster", problem.to_owned());
         }
         let signer_name = self.signer_name.as_deref().map(str::parse::<SignerName>);
@@ -168,7 +168,7 @@ impl RawServerPods {
             }
         }
         if self.token_file.as_os_str().is_empty() {
-            let problem = "is required: the file with the pod's token";
+            let problem = "is required: the path of the pod's token file";
             report_problem("kubernetes.servers.token_file", problem.to_owned());
         }
         let address = Address::parse(&self.address);
@@ -235,8 +235,8 @@ impl FromStr for SignerName {
         });
         let Some((domain, path)) = parts else {
             return Err(format!(
-                "is {text:?}, which is no name of a signer: write a domain with a dot, and a path, such as \
-                 example.org/spiffe"
+                "is {text:?}, which is not a valid signer name: use a domain with a dot, followed by a path, \
+                 such as example.org/spiffe"
             ));
         };
         Ok(Self {

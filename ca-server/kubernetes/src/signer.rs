@@ -51,7 +51,7 @@ const MISSING_SELECTORS_MAX: usize = 3;
 #[derive(Debug, Error)]
 pub enum PodCertificateError {
     /// Kubernetes deletes the request together with its pod.
-    #[error("the pod is gone, or is another one")]
+    #[error("the pod was deleted or replaced")]
     PodGone,
     #[error("{advice}")]
     NoEntry {
@@ -59,16 +59,17 @@ pub enum PodCertificateError {
         advice: String,
     },
     /// The node's agent, whose SPIFFE ID is given, is banned.
-    #[error("the agent of the pod's node is banned, so no pod there gets a certificate: {0}")]
+    #[error("cannot issue certificates to pods on this node, because its agent is banned: {0}")]
     AgentBanned(String),
     /// The kubelet predates Kubernetes 1.36.
     #[error(
-        "the kubelet's request has no signing request: upgrade the node to Kubernetes 1.37, or let the pod use the Workload API"
+        "the kubelet's request has no CSR: upgrade the node to Kubernetes 1.37, or let the pod use the Workload \
+         API"
     )]
     OldKubelet,
-    #[error("Kubernetes does not take the certificate, or does not say which pod it is for")]
+    #[error("the Kubernetes API failed to return the pod or to accept its certificate")]
     Api(#[from] KubernetesError),
-    #[error("the certificate cannot be issued")]
+    #[error("cannot issue the certificate")]
     Issue(#[source] IssueError),
 }
 
@@ -282,7 +283,7 @@ impl PodCertificateSigner {
             metadata: &pod,
         };
         let message = format!(
-            "no certificate of {} yet: {}",
+            "{} has not issued a certificate yet: {}",
             self.name,
             describe_with_causes(&problem)
         );
@@ -300,14 +301,14 @@ fn explain_entries(state: &State, pod: &ScheduledPod) -> String {
     let own = own.join(" and ");
     match near.first() {
         None => {
-            format!("no registration entry is for this pod; create one with the selectors {own}")
+            format!("no registration entry matches this pod; create one with the selectors {own}")
         }
         Some(NearMatch {
             entry,
             missing_selectors,
             ..
         }) if missing_selectors.is_empty() => format!(
-            "entry {} is for this pod, but not on this node: its parent {} does not stand for node {}",
+            "entry {} matches this pod, but not on this node: its parent {} does not include node {}",
             entry.id, entry.parent_id, pod.agent_id
         ),
         Some(NearMatch {
@@ -318,7 +319,8 @@ fn explain_entries(state: &State, pod: &ScheduledPod) -> String {
             let missing = missing_selectors.iter().map(ToString::to_string);
             let missing: Vec<_> = missing.collect();
             format!(
-                "no registration entry is for this pod. The nearest is {}, which also needs {}; the pod has {own}",
+                "no registration entry matches this pod. The closest is {}, which also requires {}; the pod has \
+                 {own}",
                 entry.id,
                 missing.join(" and ")
             )

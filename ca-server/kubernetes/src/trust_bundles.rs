@@ -95,7 +95,7 @@ impl TrustBundlePublisher {
                     if problem != told {
                         tracing::warn!(
                             problem,
-                            "the trust bundle could not be written as ClusterTrustBundle; this server keeps trying"
+                            "failed to publish the trust bundle as a ClusterTrustBundle; retrying"
                         );
                         told = problem;
                     }

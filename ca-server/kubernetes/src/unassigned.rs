@@ -20,7 +20,7 @@ pub async fn delete_unassigned(consensus: &Consensus, cluster: &ConnectedCluster
     for body in consensus.read(|state| deletions(state, cluster)) {
         let actor = resource_actor(consensus, cluster.name(), false);
         while let Err(error) = consensus.propose(body.clone(), actor.clone(), None).await {
-            tracing::debug!(%error, cluster = cluster.name(), "unassigned entries are not deleted yet");
+            tracing::debug!(%error, cluster = cluster.name(), "failed to delete unassigned entries; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

@@ -26,7 +26,7 @@ pub async fn sign_intermediate<F: Future<Output = Result<Vec<u8>, UpstreamError>
 ) -> Result<SignedIntermediate, UpstreamError> {
     let cause = UpstreamCause::Configuration;
     let issuer = chain.first();
-    let issuer = issuer.ok_or_else(|| UpstreamError::new(cause, "it has no certificate"))?;
+    let issuer = issuer.ok_or_else(|| UpstreamError::new(cause, "it contains no certificate"))?;
     let mut template = request.template().clone();
     for certificate in chain {
         template.validity = template.validity.intersection(certificate.validity());

@@ -69,7 +69,7 @@ impl RawUpstream {
         }
         if chosen.len() != 1 {
             let problem =
-                "needs exactly one of disk, key_service, vault, cert_manager, offline, none";
+                "requires exactly one of disk, key_service, vault, cert_manager, offline, none";
             report("upstream", problem.to_owned());
         }
         chosen.pop().flatten().unwrap_or_default()

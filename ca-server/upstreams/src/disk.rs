@@ -139,10 +139,10 @@ impl DiskAuthority {
         let bytes = Zeroizing::new(self.disk.read(path).map_err(|error| failed(&error))?);
         let decoded = text::decode_text(&bytes).map_err(|error| failed(&error))?;
         let key = PrivateKeyDer::from_pem_slice(decoded.as_bytes());
-        let key = key.map_err(|_| failed(&"it holds no private key, or an encrypted one"))?;
+        let key = key.map_err(|_| failed(&"it contains no unencrypted private key"))?;
         let key = FileKey::parse(&key).map_err(|problem| failed(&problem))?;
         if !key.has_public_key(spki) {
-            let problem = format!("{name} is not the key of its certificate");
+            let problem = format!("{name} does not match its certificate");
             return Err(UpstreamError::new(UpstreamCause::KeyChanged, problem));
         }
         Ok(key)
@@ -151,7 +151,7 @@ impl DiskAuthority {
     fn issuer(&self) -> Result<Issuer, UpstreamError> {
         let pinned = Pinned::read_issuer(&*self.disk, &self.files.certificate)?;
         let Some(signer) = pinned.certificates().first() else {
-            return Err(misconfigured("it has no certificate"));
+            return Err(misconfigured("it contains no certificate"));
         };
         let native = self.key(&self.files.key, signer.spki())?;
         let alternative = match (&self.files.alternative_key, signer.alternative_spki()) {

@@ -91,7 +91,7 @@ fn variables_of_two_clusters_are_noticed() {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     let warning =
-        "warning: MINTMARK_DIR is /nonexistent, but the Workload API is that of the cluster in";
+        "warning: MINTMARK_DIR is /nonexistent, but the Workload API belongs to the cluster in";
     assert!(said.contains(warning), "{said}");
 }
 

@@ -329,5 +329,5 @@ fn a_job_gets_an_identity_for_its_token_as_the_guide_says() {
     assert!(said.contains("github:event_name:pull_request"), "{said}");
     reader.dev.json(&["issuer", "remove", "github"]);
     let removed = job.exchanges(script, &job.token("schedule"));
-    assert!(error(&removed).contains("does not know"), "{removed:?}");
+    assert!(error(&removed).contains("unknown issuer"), "{removed:?}");
 }

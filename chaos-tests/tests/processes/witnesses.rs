@@ -139,7 +139,7 @@ fn every_server_shows_what_a_quorum_cosigned_and_anybody_can_demand_it() {
         .run(&["audit", "verify", proof, "--policy", &policy]);
     assert_eq!(refused.status.code(), Some(8));
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(said.contains("no cosignature of away"), "{said}");
+    assert!(said.contains("no cosignature from away"), "{said}");
     assert!(said.contains("MM-3566"), "{said}");
 }
 

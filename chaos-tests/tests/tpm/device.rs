@@ -56,7 +56,7 @@ fn an_unusable_device_is_explained() {
     isolated(&[Counterpart::Swtpm], || {
         let mut tpm = Swtpm::without_certificates();
         let at = |path| mintmark(&tpm.file(""), &format!("tpm ek --device {path}"));
-        assert_fails(&at("missing"), &["there is no TPM at missing", "firmware"]);
+        assert_fails(&at("missing"), &["no TPM found at missing", "firmware"]);
         tpm.shell("echo kept >file");
         assert_fails(&at("file"), &["not a character device"]);
         assert_eq!(tpm.shell("cat file"), "kept");

@@ -95,7 +95,12 @@ fn leaves_between_two_absent_bundles_are_verified() {
     let site = Site::serve(&copy);
     for source in ["log", &site.url()] {
         let verify = ["verify", source, "--vkey", &log.vkey()];
-        refused(folder.path(), &verify, 8, &["MM-3501", "leaf 256 is not"]);
+        refused(
+            folder.path(),
+            &verify,
+            8,
+            &["MM-3501", "event 256 does not match"],
+        );
     }
 }
 
@@ -106,14 +111,11 @@ fn whatever_is_altered_in_a_copy_is_named() {
     let copy = folder.path().join("log");
     let verify = ["verify", "log", "--vkey", &log.vkey()];
     for (file, words) in [
-        ("tile/entries/001", "leaf 256 is not the one in the log"),
-        (
-            "tile/entries/002.p/188",
-            "leaf 512 is not the one in the log",
-        ),
-        ("tile/0/001", "tile/0/001 is not the tile"),
-        ("tile/0/002.p/188", "the tiles at the end of the log"),
-        ("tile/1/000.p/2", "the tiles at the end of the log"),
+        ("tile/entries/001", "event 256 does not match the log"),
+        ("tile/entries/002.p/188", "event 512 does not match the log"),
+        ("tile/0/001", "tile/0/001 does not match the checkpoint"),
+        ("tile/0/002.p/188", "the last tiles of the log"),
+        ("tile/1/000.p/2", "the last tiles of the log"),
         ("checkpoint", "the checkpoint of log does not verify"),
     ] {
         log.publish(&copy, true);
@@ -134,7 +136,7 @@ fn whatever_is_altered_in_a_copy_is_named() {
     let mut content = std::fs::read(copy.join("tile/entries/001")).unwrap();
     content[30] ^= 1;
     std::fs::write(copy.join("tile/entries/001"), &content).unwrap();
-    refused(folder.path(), &verify, 8, &["leaf 256 is not the one"]);
+    refused(folder.path(), &verify, 8, &["event 256 does not match"]);
 
     log.publish(&copy, true);
     std::fs::remove_file(copy.join("tile/0/001")).unwrap();
@@ -173,12 +175,16 @@ fn a_log_that_does_not_go_on_from_what_was_seen_is_refused() {
         refused(folder.path(), &arguments, 8, &["MM-3507", words, "next: "]);
     };
     run("old");
-    refuse("forked", "the first 300 leaves");
+    refuse("forked", "the first 300 events");
     run("new");
     run("new");
     let arguments = verify("old");
     let arguments = arguments.each_ref().map(String::as_str);
-    let says = ["MM-3568", "shows 300 leaves, and the log had 700", "next: "];
+    let says = [
+        "MM-3568",
+        "has 300 events, but the log previously had 700",
+        "next: ",
+    ];
     refused(folder.path(), &arguments, 5, &says);
     run("new");
 }
@@ -302,7 +308,7 @@ fn a_proof_is_all_that_somebody_needs_besides_the_key() {
         folder.path(),
         &other,
         8,
-        &["MM-3501", "not about the SVID in other.pem"],
+        &["MM-3501", "not a proof for the SVID in other.pem"],
     );
     for (place, _) in text.char_indices().filter(|(place, _)| place % 41 == 40) {
         let mut changed = text.clone().into_bytes();
@@ -324,7 +330,7 @@ fn what_was_not_issued_is_not_proved() {
         let arguments = ["prove", svid, "--source", "log", "--vkey", &log.vkey()];
         refused(folder.path(), &arguments, exit, words);
     };
-    prove("stranger.pem", 3, &["MM-3509", "none of the 300 leaves"]);
+    prove("stranger.pem", 3, &["MM-3509", "none of the 300 events"]);
     prove("no-svid", 2, &["MM-3508"]);
 }
 

@@ -38,7 +38,7 @@ impl BrowserCallback {
     /// Listens on `port`, or on any free port for 0. Only callbacks with `state` are accepted.
     pub async fn listen(port: u16, state: String, host: &Host) -> Result<Self, Failure> {
         let failed = |cause: &dyn std::error::Error| {
-            let what = format!("cannot wait for the browser on port {port}");
+            let what = format!("cannot listen for the browser callback on port {port}");
             Failure::new("MM-3633", Exit::Failure, what).with_cause(cause)
         };
         let address = Address::new("127.0.0.1", port).map_err(|e| failed(&e))?;
@@ -85,13 +85,13 @@ async fn answer(mut stream: BoxStream, state: String) -> Request {
     let (status, text) = match &request {
         Request::Answer(Ok(_)) => (
             "200 OK",
-            "You can close this window, and go back to the terminal.",
+            "You can close this window and return to the terminal.",
         ),
         Request::Answer(Err(_)) => (
             "200 OK",
-            "You are not signed in. The terminal says why; you can close this window.",
+            "Sign-in failed. See the terminal for details; you can close this window.",
         ),
-        Request::Other => ("404 Not Found", "There is nothing here."),
+        Request::Other => ("404 Not Found", "Not found."),
     };
     let page = format!("<!doctype html><meta charset=utf-8><title>Mintmark</title><p>{text}");
     let answer = format!(
@@ -134,7 +134,7 @@ fn read(line: &str, state: &str) -> Request {
     match (error, code) {
         (None, Some(code)) => Request::Answer(Ok(code)),
         (error, _) => Request::Answer(Err(ProviderRefusal {
-            error: error.unwrap_or_else(|| "it gave no code".to_owned()),
+            error: error.unwrap_or_else(|| "no authorization code was returned".to_owned()),
             error_description: said,
         })),
     }

@@ -37,9 +37,10 @@ impl ContextName {
         {
             return Ok(Self(text.to_owned()));
         }
-        let what = format!("a context cannot be called {text:?}");
+        let what = format!("invalid context name {text:?}");
         Err(Failure::new("MM-3621", Exit::Usage, what).with_next_step(format!(
-            "use up to {NAME_MAX} letters, digits, dots, hyphens and underscores; {LOCAL_CONTEXT} means this machine's own server"
+            "use up to {NAME_MAX} letters, digits, dots, hyphens and underscores; {LOCAL_CONTEXT} is reserved \
+             for the local server"
         )))
     }
 
@@ -130,7 +131,7 @@ impl Contexts {
     /// Like [`Self::for_user`], but fails without a home directory.
     pub fn require_for_user(host: &Host) -> Result<Self, Failure> {
         Self::for_user(host).ok_or_else(|| {
-            let what = "there is nowhere to keep contexts: this user has no home directory";
+            let what = "cannot store contexts: this user has no home directory";
             Failure::new("MM-3621", Exit::Usage, what).with_next_step("set HOME or XDG_CONFIG_HOME")
         })
     }
@@ -156,7 +157,7 @@ impl Contexts {
     pub fn get(&self, name: &ContextName) -> Result<ClusterContext, Failure> {
         let path = self.folder_of(name).join(CONTEXT_FILE);
         self.read(&path)?.ok_or_else(|| {
-            let what = format!("there is no context {}", name.as_str());
+            let what = format!("context {} does not exist", name.as_str());
             Failure::new("MM-3620", Exit::NotFound, what)
         })
     }

@@ -77,21 +77,24 @@ impl IdentitySource {
         if validity.contains(host.clock.now()) {
             return Ok((identity, bundle));
         }
-        let what = format!("the identity from {} is not valid now", identity.source);
+        let what = format!(
+            "the identity from {} is expired or not yet valid",
+            identity.source
+        );
         let (from, until) = (validity.not_before, validity.not_after);
         Err(Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(format!("it is valid from {from} to {until}"))
-            .with_next_step("write a new one there with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
+            .with_next_step("fetch a new one with `mintmark x509 fetch --write DIR`, and check this machine's clock"))
     }
 }
 
 /// Loads the SVID in a directory.
 fn from_directory(directory: &Path, host: &Host) -> Result<IdentityWithBundle, Failure> {
     let unusable = |cause: &dyn std::error::Error| {
-        let what = format!("there is no usable identity in {}", directory.display());
+        let what = format!("no usable identity found in {}", directory.display());
         Failure::new("MM-3622", Exit::Usage, what)
             .with_cause(cause)
-            .with_next_step("write one there with `mintmark x509 fetch --write DIR`, or name another directory with --identity")
+            .with_next_step("fetch one with `mintmark x509 fetch --write DIR`, or specify another directory with --identity")
     };
     let disk = &*host.disk;
     let is_there = |names: &&[&str; 3]| disk.exists(&directory.join(names[0])).unwrap_or(false);
@@ -150,10 +153,10 @@ async fn from_agent(
         fetched.map_err(|e| workload_api_failure("fetch X.509-SVIDs", &e))
     };
     let update = fetching.await.map_err(|failure| {
-        let what = "there is no identity to authenticate with";
+        let what = "no identity is available for authentication";
         Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(failure.reason())
-            .with_next_step("sign in with `mintmark login`, or name a directory that has an identity with --identity DIR")
+            .with_next_step("sign in with `mintmark login`, or specify a directory that contains an identity with --identity DIR")
     })?;
     let chosen = choice.select(&update);
     let chosen = chosen.ok_or_else(|| choice.not_found_error(&update))?;

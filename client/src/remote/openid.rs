@@ -49,10 +49,10 @@ impl ProviderTokens {
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// The provider rejected the request, for example because the session ended or access was revoked.
-    #[error("the identity provider refuses: {0}")]
+    #[error("the identity provider rejected the request: {0}")]
     Refused(ProviderRefusal),
     /// The provider is unreachable or returned an invalid response.
-    #[error("the identity provider does not answer: {0}")]
+    #[error("the identity provider is unavailable: {0}")]
     Unreachable(String),
 }
 
@@ -100,7 +100,7 @@ pub async fn request_tokens(
         let tokens = serde_json::from_slice(&body);
         // The serde error could contain part of a token.
         return tokens
-            .map_err(|_| TokenError::Unreachable("its answer holds no tokens".to_owned()));
+            .map_err(|_| TokenError::Unreachable("its response contains no tokens".to_owned()));
     }
     let is_busy = matches!(
         status,

@@ -83,8 +83,12 @@ impl SessionKey {
 
     fn of(key: Result<SigningKey, KeyError>) -> Result<Self, Failure> {
         let unusable = |cause: &dyn std::error::Error| {
-            Failure::new("MM-3425", Exit::Usage, "cannot make the signing request")
-                .with_cause(cause)
+            Failure::new(
+                "MM-3425",
+                Exit::Usage,
+                "cannot create the certificate signing request",
+            )
+            .with_cause(cause)
         };
         let key = key.map_err(|e| unusable(&e))?;
         let pkcs8 = key.to_pkcs8().map_err(|e| unusable(&e))?;
@@ -150,7 +154,7 @@ impl SignInSession {
     pub fn identity(&self, cluster: &StoredContext) -> Result<ClientIdentity, Failure> {
         let svid = parse_svid_files(self.certificate.as_bytes(), self.private_key.as_bytes());
         let svid = svid.map_err(|e| {
-            let what = "the session of this context cannot be used";
+            let what = "cannot use this context's session";
             Failure::new("MM-3631", Exit::Denied, what).with_cause(&*e)
         })?;
         Ok(ClientIdentity {
@@ -181,7 +185,7 @@ impl SignInSession {
             Err(failure) if host.clock.now() < end => {
                 if failure.exit() == Exit::Denied {
                     let why = failure.reason();
-                    print_note(&format!("You have to sign in again after {end}: {why}"));
+                    print_note(&format!("You must sign in again after {end}: {why}"));
                 }
                 Ok(Some(identity))
             }
@@ -214,11 +218,11 @@ async fn renewed(
         return Ok(session);
     }
     if Timestamp::from_unix_secs(session.until) <= now {
-        return Err(session_ended_error("a session lasts twelve hours at most"));
+        return Err(session_ended_error("a session lasts at most 12 hours"));
     }
     let Some(renewal) = &session.renewal else {
         return Err(session_ended_error(
-            "it lasts an hour with an API key, or if the identity provider gives no refresh token",
+            "a session lasts one hour with an API key, or if the identity provider issues no refresh token",
         ));
     };
     let session = SignInSession {
@@ -322,9 +326,8 @@ pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Fai
     let remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?;
     let named = remote.and_then(|remote| remote.cluster);
     let named = named.ok_or_else(|| {
-        no_context_error().with_reason(
-            "people approve from their own machines, not through a server's admin socket",
-        )
+        no_context_error()
+            .with_reason("approvers must use their own machines, not a server's admin socket")
     })?;
     let session = SignInSession::read(&named)?;
     let session = session.ok_or_else(|| {

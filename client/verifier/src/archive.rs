@@ -18,10 +18,10 @@ const NAME_MAX: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ArchiveError {
     /// The archive is truncated, or contains something other than files.
-    #[error("it is not a complete archive")]
+    #[error("the archive is incomplete")]
     Damaged,
     /// The archive is not the canonical encoding of its files.
-    #[error("a byte outside its files was changed")]
+    #[error("the archive was modified outside its files")]
     MetadataModified,
 }
 

@@ -73,15 +73,15 @@ async fn check_older(
     let older = String::from_utf8_lossy(&older).into_owned();
     let name = folder.path.display().to_string();
     if older.lines().next() != Some(verifier.name()) {
-        let what = format!("{name} has a copy of another log");
+        let what = format!("{name} contains a copy of a different log");
         return Err(Failure::new("MM-3530", Exit::Conflict, what)
             .with_reason(format!(
-                "it is of {}, and this is {}",
+                "it contains {}, but this log is {}",
                 older.lines().next().unwrap_or_default(),
                 verifier.name()
             ))
             .with_next_step(
-                "copy this one to a folder of its own; after a restore, a cluster writes a new log",
+                "copy this log to a separate directory; a cluster starts a new log after a restore",
             ));
     }
     let older = verify_checkpoint(&older, verifier, &name)?;
@@ -118,7 +118,7 @@ impl LogCopier<'_> {
             && self.with_leaves
             && !log.has_leaves(last).await?
         {
-            let what = "the leaves are not shown there";
+            let what = "that source does not serve audit events";
             let next = "copy the hashes only, without --leaves";
             return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
         }
@@ -159,7 +159,8 @@ impl LogCopier<'_> {
         let mut markers = markers.buffered(MAX_CONCURRENT_FETCHES);
         while let Some((name, is_erased)) = markers.try_next().await? {
             if !is_erased {
-                let what = format!("{name} is missing there, but not marked as erased");
+                let what =
+                    format!("{name} is missing from the source, but is not marked as erased");
                 let next = "run the command again later; it copies only what is missing. To copy just the hashes, omit --leaves";
                 return Err(Failure::new("MM-3504", Exit::NotFound, what).with_next_step(next));
             }

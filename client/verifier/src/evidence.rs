@@ -114,9 +114,7 @@ impl Evidence {
         };
         let files = archive::read_archive(content).map_err(|e| wrong(e.to_string()))?;
         if files.get(CHECKSUMS_FILE) != Some(&sums(&files)) {
-            return Err(wrong(
-                "a file in it is not the one in SHA256SUMS".to_owned(),
-            ));
+            return Err(wrong("a file in it does not match SHA256SUMS".to_owned()));
         }
         let manifest = files.get(MANIFEST).map(Vec::as_slice).unwrap_or_default();
         let manifest: EvidenceManifest =

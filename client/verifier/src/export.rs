@@ -38,7 +38,8 @@ fn check_count(count: u64) -> Result<(), Failure> {
     if count <= LEAVES_MAX {
         return Ok(());
     }
-    let what = format!("that time has {count} leaves, and a file can hold {LEAVES_MAX}");
+    let what =
+        format!("the period contains {count} events, but a file can hold at most {LEAVES_MAX}");
     Err(Failure::new("MM-3532", Exit::Usage, what))
 }
 

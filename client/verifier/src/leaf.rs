@@ -8,7 +8,7 @@ use prost::Message as _;
 /// Decodes the leaf at `index`, rejecting one that claims a different index.
 pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     decode_leaf_at(index, bytes).map_err(|e| {
-        let what = format!("leaf {index} cannot be read");
+        let what = format!("cannot read event {index}");
         Failure::new("MM-3502", Exit::Unhealthy, what).with_cause(&e)
     })
 }
@@ -33,6 +33,6 @@ mod tests {
         let bytes = leaf.encode_to_vec();
         assert_eq!(read_leaf_at(7, &bytes).unwrap(), leaf);
         let refused = read_leaf_at(8, &bytes).unwrap_err().to_string();
-        assert!(refused.contains("leaf 7"), "{refused}");
+        assert!(refused.contains("event 7"), "{refused}");
     }
 }

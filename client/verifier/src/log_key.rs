@@ -9,7 +9,7 @@ use crate::server::Client;
 
 pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
     NoteVerifier::parse(vkey.trim()).map_err(|e| {
-        Failure::new("MM-3503", Exit::Usage, "the key of the log cannot be read").with_cause(&e)
+        Failure::new("MM-3503", Exit::Usage, "cannot read the log's key").with_cause(&e)
     })
 }
 

@@ -70,6 +70,6 @@ impl LoggedSvid {
 }
 
 fn not_an_svid(file: &Path, cause: &dyn std::error::Error) -> Failure {
-    let what = format!("{} holds no SVID", file.display());
+    let what = format!("{} contains no SVID", file.display());
     Failure::new("MM-3508", Exit::Usage, what).with_cause(cause)
 }

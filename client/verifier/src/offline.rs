@@ -75,18 +75,19 @@ pub fn verify_proof(
     let proof: OfflineProof = String::from_utf8_lossy(content)
         .replace("\r\n", "\n")
         .parse()
-        .map_err(|e| {
-            tampered_log_error(format!("{name} is not a proof that can be read")).with_cause(&e)
-        })?;
+        .map_err(|e| tampered_log_error(format!("{name} is not a valid proof")).with_cause(&e))?;
     let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
     let checkpoint = verified
         .map_err(|e| tampered_log_error(format!("{name} proves nothing")).with_cause(&e))?;
     let witnesses = quorum.check(&proof.checkpoint, verifier)?;
     let leaf = leaf::read_leaf_at(proof.index, &proof.extra)?;
     if let Some(svid) = svid.filter(|svid| !svid.is_recorded_in(&leaf)) {
-        let what = format!("{name} is not about the SVID in {}", svid.file.display());
+        let what = format!(
+            "{name} is not a proof for the SVID in {}",
+            svid.file.display()
+        );
         return Err(tampered_log_error(what)
-            .with_reason(format!("leaf {} is about another one", leaf.index)));
+            .with_reason(format!("event {} records a different SVID", leaf.index)));
     }
     Ok(VerifiedProof {
         leaf,
@@ -129,10 +130,10 @@ pub async fn verify_log(
     let size = log.size().min(held.end);
     let from = options.from.unwrap_or(held.start);
     if from < held.start || (from >= size && options.from.is_some()) {
-        let what = format!("leaf {from} is not in {}", source.display_name());
+        let what = format!("event {from} is not in {}", source.display_name());
         return Err(
             Failure::new("MM-3504", Exit::NotFound, what).with_next_step(format!(
-                "choose one from {} on, and before {size}",
+                "choose an index that is at least {} and less than {size}",
                 held.start
             )),
         );
@@ -165,7 +166,7 @@ pub async fn verify_log(
     if expected.incident.is_some() && is_all && !has_incident {
         return Err(
             tampered_log_error(format!("{} was changed", evidence::INCIDENT_FILE))
-                .with_reason("the log has another text of this incident"),
+                .with_reason("the log has a different record of this incident"),
         );
     }
     if let Some(file) = options.seen {

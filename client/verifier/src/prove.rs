@@ -60,17 +60,17 @@ pub async fn prove_svid(
     }
     if erased.count > 0 {
         let file = svid.file.display();
-        let what = format!("cannot tell whether {file} is in the log");
+        let what = format!("cannot determine whether {file} is in the log");
         return Err(Failure::new("MM-3504", Exit::NotFound, what)
             .with_reason(format!(
-                "{} leaves from the time when it was issued have been erased or lost; only their hashes are left",
+                "events from the time of its issuance were erased or lost ({} in total); only their hashes remain",
                 erased.count
             ))
-            .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows how long leaves are kept"));
+            .with_next_step("look for an older proof, copy or export; `mintmark cluster settings` shows the retention periods"));
     }
     let what = format!("{} is not in the log", svid.file.display());
     let failure = Failure::new("MM-3509", Exit::NotFound, what).with_reason(format!(
-        "none of the {searched} leaves of {} says that it was issued",
+        "none of the {searched} events searched in {} records its issuance",
         verifier.name()
     ));
     Err(match is_new {
@@ -112,7 +112,7 @@ pub async fn prove_leaf(
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    let what = format!("no checkpoint of the log has leaf {index} yet");
+    let what = format!("no checkpoint includes event {index} yet");
     Err(Failure::new("MM-3509", Exit::NotFound, what).with_next_step("try again in a minute"))
 }
 

@@ -58,8 +58,8 @@ pub async fn verify_server_log(
         .map_err(|e| broken("the checkpoint does not verify").with_cause(&e))?;
     if signed.origin != info.origin {
         return Err(
-            broken("the checkpoint is of another log").with_reason(format!(
-                "it is of {}, the server writes {}",
+            broken("the checkpoint belongs to a different log").with_reason(format!(
+                "it belongs to {}, but the server writes {}",
                 signed.origin, info.origin
             )),
         );
@@ -124,8 +124,8 @@ async fn rebuild(
         return Err(partial());
     }
     if size < promised {
-        return Err(broken(&format!("the log ends before leaf {size}"))
-            .with_reason(format!("the server says it has {promised} leaves")));
+        return Err(broken(&format!("the log ends before event {size}"))
+            .with_reason(format!("the server reports {promised} events")));
     }
     Ok(rebuilt)
 }
@@ -133,9 +133,8 @@ async fn rebuild(
 impl RebuiltTrees {
     fn push(&mut self, leaf: &[u8], recorded: Option<&Vec<u8>>) -> Result<(), Failure> {
         let index = self.leaves.size();
-        leaf::read_leaf_at(index, leaf).map_err(|e| {
-            broken(&format!("leaf {index} breaks the log")).with_reason(e.to_string())
-        })?;
+        leaf::read_leaf_at(index, leaf)
+            .map_err(|e| broken(&format!("event {index} is invalid")).with_reason(e.to_string()))?;
         // Only the hash remains of an erased leaf.
         let hash = stored_hash(leaf);
         self.only_hashes += u64::from(is_erased(leaf));
@@ -162,8 +161,11 @@ impl RebuiltTrees {
             .altered
             .filter(|_| self.recorded.root().as_slice() == root)
         {
-            Some(index) => format!("leaf {index} is not the one in the log"),
-            None => format!("the first {} leaves are not the log", self.leaves.size()),
+            Some(index) => format!("event {index} does not match the log"),
+            None => format!(
+                "the first {} events do not match the log",
+                self.leaves.size()
+            ),
         };
         Err(broken(&what).with_reason(format!(
             "computed root {}, {whose} has {}",
@@ -175,13 +177,16 @@ impl RebuiltTrees {
 
 /// The error for a caller with a scoped role, who sees only part of the log. It does not indicate tampering.
 fn partial() -> Failure {
-    Failure::new("MM-3603", Exit::Denied, "you see only a part of the log")
+    Failure::new(
+        "MM-3603",
+        Exit::Denied,
+        "your role can read only part of the log",
+    )
 }
 
 fn broken(what: &str) -> Failure {
-    Failure::new("MM-3501", Exit::Unhealthy, what).with_next_step(
-        "keep a copy of the server's data before anything else, and compare with other servers",
-    )
+    Failure::new("MM-3501", Exit::Unhealthy, what)
+        .with_next_step("back up the server's data first, then compare it with the other servers")
 }
 
 #[cfg(test)]
@@ -243,7 +248,7 @@ mod tests {
                 .compare("x", &[0; 32])
                 .unwrap_err()
                 .to_string()
-                .contains("first 5 leaves")
+                .contains("first 5 events")
         );
     }
 
@@ -253,7 +258,7 @@ mod tests {
             let (rebuilt, root) = rebuilt(Some(index));
             let failure = rebuilt.compare("x", &root).unwrap_err().to_string();
             assert!(
-                failure.contains(&format!("leaf {index} is not")),
+                failure.contains(&format!("event {index} does not match")),
                 "{failure}"
             );
         }
@@ -268,7 +273,7 @@ mod tests {
                 .push(&leaf(2), None)
                 .unwrap_err()
                 .to_string()
-                .contains("leaf 1")
+                .contains("event 1")
         );
     }
 }

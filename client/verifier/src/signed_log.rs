@@ -65,7 +65,7 @@ impl TileLeaves<'_> {
 /// The error for data that was altered or belongs to another log.
 pub fn tampered_log_error(description: impl Into<String>) -> Failure {
     Failure::new("MM-3501", Exit::Unhealthy, description).with_next_step(
-        "do not rely on it; keep what you got, and ask for the log at another server or copy of it",
+        "do not rely on this log; keep the data that you received, and fetch the log from another server or copy",
     )
 }
 
@@ -79,7 +79,8 @@ pub(crate) fn verify_checkpoint(
         let refused = tampered_log_error(format!("the checkpoint of {log_location} does not verify")).with_cause(&error);
         match error {
             OpenCheckpointError::Signature(_) | OpenCheckpointError::OriginMismatch => refused.with_next_step(format!(
-                "compare its first line with the name in your key, {}: after a restore a log has a new name and a new key",
+                "compare its first line with the name in your key, {}: after a restore, the log has a new name \
+                 and a new key",
                 verifier.name()
             )),
             _ => refused,
@@ -158,7 +159,7 @@ impl<'a> SignedLog<'a> {
         let tile = self.tiles.get(level, tile_index);
         tile.ok_or_else(|| {
             tampered_log_error(format!(
-                "tile {tile_index} of level {level} is beyond the log"
+                "tile {tile_index} of level {level} is beyond the end of the log"
             ))
         })
     }
@@ -219,8 +220,8 @@ impl<'a> SignedLog<'a> {
                 self.add(wanted, tile)?;
             }
             let hashes = self.tiles.get(0, id.index);
-            let hashes =
-                hashes.ok_or_else(|| tampered_log_error(format!("{id} is beyond the log")))?;
+            let hashes = hashes
+                .ok_or_else(|| tampered_log_error(format!("{id} is beyond the end of the log")))?;
             let tile = TileLeaves {
                 tile_index: id.index,
                 hashes,
@@ -238,17 +239,15 @@ impl<'a> SignedLog<'a> {
         if old > new {
             // Probably a stale cache or copy. It does not contradict the older checkpoint.
             let place = self.source.display_name();
-            let what = format!("{place} is behind: it shows {new} leaves, and the log had {old}");
+            let what =
+                format!("{place} is behind: it has {new} events, but the log previously had {old}");
             return Err(Failure::new("MM-3568", Exit::Unavailable, what));
         }
         let proof = self
             .prove(|nodes| consistency_proof(nodes, old, new))
             .await?;
         verify_consistency(old, &older.root, new, &self.checkpoint.root, &proof).map_err(|error| {
-            forked(format!(
-                "the first {old} leaves of the log are not those that it had before"
-            ))
-            .with_cause(&error)
+            forked(format!("the first {old} events of the log have changed")).with_cause(&error)
         })
     }
 
@@ -281,7 +280,7 @@ impl<'a> SignedLog<'a> {
                 }
                 _ => {
                     return Err(tampered_log_error(
-                        "the tiles are not wide enough for their log",
+                        "the tiles have too few hashes for the tree size",
                     ));
                 }
             }
@@ -298,13 +297,13 @@ impl TileLeaves<'_> {
         for (index, (leaf, hash)) in (first..).zip(leaves.iter().zip(self.hashes)) {
             if held.contains(&index) && stored_hash(leaf) != *hash {
                 return Err(tampered_log_error(format!(
-                    "leaf {index} is not the one in the log"
+                    "event {index} does not match the log"
                 )));
             }
         }
         if leaves.len() != self.hashes.len() {
             let end = first.saturating_add(leaves.len() as u64);
-            return Err(tampered_log_error(format!("leaf {end} is missing")));
+            return Err(tampered_log_error(format!("event {end} is missing")));
         }
         Ok(())
     }

@@ -55,10 +55,10 @@ impl WebLog {
         })?;
         if base.is_https() {
             third_party_config(host, base.host_and_port(), roots.clone()).map_err(|error| {
-                let what = "no certificate can vouch for the web server";
+                let what = "no CA certificate is available to verify the web server";
                 Failure::new("MM-3505", Exit::Usage, what)
                     .with_cause(&error)
-                    .with_next_step("name a file with its authority: --ca FILE")
+                    .with_next_step("specify its CA certificate with --ca FILE")
             })?;
         }
         Ok(Self {

@@ -27,7 +27,7 @@ impl WitnessQuorum {
     /// Parses the content of a policy file.
     pub fn parse(path: &Path, content: &[u8]) -> Result<Self, Failure> {
         let policy = WitnessPolicy::parse(content).map_err(|error| {
-            let what = format!("{} is not a policy", path.display());
+            let what = format!("{} is not a valid witness policy", path.display());
             Failure::new("MM-3565", Exit::Usage, what).with_cause(&error)
         })?;
         Ok(Self(Some(policy)))
@@ -56,7 +56,7 @@ impl WitnessQuorum {
             return Err(Failure::new("MM-3567", Exit::Unhealthy, what));
         }
         let wrong = |error: &dyn std::error::Error| {
-            tampered_log_error("the cosignatures of the checkpoint do not verify").with_cause(error)
+            tampered_log_error("the checkpoint's cosignatures do not verify").with_cause(error)
         };
         let note = SignedNote::parse(note).map_err(|error| wrong(&error))?;
         let judgement = policy.evaluate(&note).map_err(|error| wrong(&error))?;
@@ -75,7 +75,7 @@ impl WitnessQuorum {
             return Ok(Some(cosigners));
         }
         let what = "too few witnesses have cosigned the checkpoint";
-        let missing = format!("there is no cosignature of {}", missing.join(", "));
+        let missing = format!("no cosignature from {}", missing.join(", "));
         Err(Failure::new("MM-3566", Exit::Unhealthy, what).with_reason(missing))
     }
 }
@@ -145,7 +145,7 @@ mod tests {
         );
         let failure = quorum.check(&cosigned_by(&[1]), &key).unwrap_err();
         assert_eq!(failure.exit(), Exit::Unhealthy);
-        assert_eq!(failure.reason(), "there is no cosignature of two");
+        assert_eq!(failure.reason(), "no cosignature from two");
     }
 
     #[test]

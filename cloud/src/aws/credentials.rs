@@ -51,7 +51,8 @@ pub(super) async fn fetch(
     };
     from_instance.await.map_err(|error| {
         CloudError::Credentials(format!(
-            "no AWS credentials are in the environment, a web identity file, a profile or a container endpoint, and {error}"
+            "no AWS credentials were found in the environment, a web identity file, a profile or a container \
+             endpoint, and {error}"
         ))
     })
 }

@@ -111,7 +111,7 @@ pub(super) fn default_endpoint(environment: &Environment) -> Result<Endpoint, Cl
     };
     if is_set_to("AWS_EC2_METADATA_DISABLED", "true") {
         return Err(CloudError::Credentials(format!(
-            "AWS_EC2_METADATA_DISABLED turns off {SERVICE}"
+            "AWS_EC2_METADATA_DISABLED disables {SERVICE}"
         )));
     }
     let variable = "AWS_EC2_METADATA_SERVICE_ENDPOINT";

@@ -98,7 +98,8 @@ impl Credentials {
             })?,
         };
         let token = imds.access_token(&self.resource, self.environment.get("AZURE_CLIENT_ID"));
-        let context = "neither AZURE_CLIENT_SECRET nor AZURE_FEDERATED_TOKEN_FILE is set, and the managed identity gave no token";
+        let context = "neither AZURE_CLIENT_SECRET nor AZURE_FEDERATED_TOKEN_FILE is set, and the managed identity \
+             returned no token";
         token.await.map_err(|error| match error {
             CloudError::Unavailable(cause) => {
                 CloudError::Unavailable(format!("{context}: {cause}"))

@@ -121,7 +121,7 @@ impl Credentials {
             service_account: "default".to_owned(),
         };
         let context =
-            "GOOGLE_APPLICATION_CREDENTIALS is not set, and the metadata server gave no token";
+            "GOOGLE_APPLICATION_CREDENTIALS is not set, and the metadata server returned no token";
         server.access_token().await.map_err(|error| match error {
             CloudError::Unavailable(cause) => {
                 CloudError::Unavailable(format!("{context}: {cause}"))

@@ -196,7 +196,7 @@ attestation.k8s_psat = { cluster = "west", token_path = "$PWD/token" }
 END
 mintmark agent run --config agent.toml >"$folder/agent.log" 2>&1 &
 impostor=$!
-eventually grep 'MM-1220.*token is not accepted' "$folder/agent.log"
+eventually grep 'MM-1220.*token was rejected' "$folder/agent.log"
 kill "$impostor" 2>/dev/null || true
 [ "$(mintmark agent list -o name)" = "$agents" ]
 

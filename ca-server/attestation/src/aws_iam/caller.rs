@@ -52,7 +52,7 @@ impl CallerVerifier {
         match self.limited(node.rate_limit_address(), verifying).await {
             Ok(arn) => Ok(Caller { arn, proof }),
             Err(CloudError::Credentials(reason)) => Err(AttestationError::Refused(format!(
-                "the node's signature is not accepted ({reason}): check the node's clock and its AWS credentials"
+                "the node's signature was rejected ({reason}): check the node's clock and its AWS credentials"
             ))),
             Err(error) => Err(unconfirmed(&error)),
         }
@@ -71,7 +71,9 @@ impl CallerVerifier {
 /// Logs the full error, which may name files and roles, and returns a summary.
 pub(crate) fn unconfirmed(error: &CloudError) -> AttestationError {
     let summary = match error {
-        CloudError::Unavailable(_) => "AWS is unreachable from this server, or throttles it",
+        CloudError::Unavailable(_) => {
+            "AWS is unreachable from this server, or is throttling its requests"
+        }
         CloudError::Credentials(_) => "this server has no valid AWS credentials",
         CloudError::Rejected { .. } => "AWS denied this server's request",
     };

@@ -117,7 +117,7 @@ pub fn read_certificates(
     let text = disk.read(file).map_err(|error| unusable(&error))?;
     let certificates = parse_certificates(&text).map_err(|error| unusable(&error))?;
     if certificates.is_empty() {
-        return Err(format!("{} has no certificate in PEM", file.display()));
+        return Err(format!("{} contains no PEM certificate", file.display()));
     }
     Ok(certificates)
 }

@@ -116,7 +116,7 @@ impl RawSettings {
             ),
         ] {
             if is_set && !self.describes_instances() {
-                fault(key, "needs describe_instances = true".to_owned());
+                fault(key, "requires describe_instances = true".to_owned());
             }
         }
     }

@@ -56,7 +56,7 @@ impl DocumentVerifier {
             Pkcs7Error::BadSignature => AttestationError::Refused(error.to_string()),
         };
         let response = ChallengeResponse::parse(response).ok_or(AttestationError::Malformed(
-            "it is not an attested document in JSON of at most 64 KiB",
+            "expected a JSON attested document of at most 64 KiB",
         ))?;
         let encoded = response.document.decode().map_err(malformed)?;
         let message = SignedData::parse(&encoded).map_err(malformed)?;

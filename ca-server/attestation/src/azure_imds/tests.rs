@@ -216,9 +216,9 @@ async fn spires_document_counts_once_and_its_claimed_tenant_is_ignored() {
 async fn a_document_cannot_be_replayed_or_used_for_another_key() {
     let world = World::start(json!({ "require_fresh_evidence": true })).await;
     let replayed = |_: &[u8]| world.answer(1, b"earlier", &AGENT_KEY_SHA256, &[]);
-    assert_refused(world.attest(b"{}", &replayed).await, "another nonce");
+    assert_refused(world.attest(b"{}", &replayed).await, "wrong nonce");
     let relayed = |challenge: &[u8]| world.answer(1, challenge, &[9; 32], &[]);
-    assert_refused(world.attest(b"{}", &relayed).await, "another nonce");
+    assert_refused(world.attest(b"{}", &relayed).await, "wrong nonce");
     assert_refused(world.as_spire(1).await, "require_fresh_evidence");
     world.as_mintmark(1, 1).await.unwrap();
 }

@@ -38,7 +38,7 @@ pub(super) fn explain_refused_token(
     let payload = payload.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
     let claims = payload.and_then(|json| serde_json::from_slice::<Claims>(&json).ok());
     let Some(claims) = claims else {
-        return "it is no token of a service account: mount one as docs/node-attestation.md shows"
+        return "it is not a service account token: mount one as described in docs/node-attestation.md"
             .to_owned();
     };
     let audiences = match claims.aud {
@@ -46,13 +46,13 @@ pub(super) fn explain_refused_token(
         Audience::Some(all) => all,
     };
     if claims.exp > 0 && Timestamp::from_unix_secs(claims.exp) <= now {
-        return "it has expired: the agent has to read the file that the kubelet renews, not a copy"
+        return "it has expired: the agent must read the file that the kubelet renews, not a copy"
             .to_owned();
     }
     if !audiences.iter().any(|one| expected_audiences.contains(one)) {
         let expected_audiences = expected_audiences.join(", ");
         return format!(
-            "it is for another audience: mount a token with the audience {expected_audiences}"
+            "it has the wrong audience: mount a token with the audience {expected_audiences}"
         );
     }
     "it is from another cluster, or its pod or service account was deleted: compare the agent's `cluster` with the \

@@ -85,7 +85,7 @@ impl RawPsat {
             let mut wrong = |problem: &str| report_fault(CLUSTERS, format!("{name:?} {problem}"));
             if !known.insert(&raw.kubeconfig) {
                 wrong(
-                    "is reached in the same way as another one: give each cluster a kubeconfig of its own",
+                    "has the same connection settings as another cluster: give each cluster its own kubeconfig",
                 );
             }
             checked.extend(raw.check(name, &mut wrong));
@@ -97,26 +97,28 @@ impl RawPsat {
 impl RawCluster {
     fn check(&self, name: &str, wrong: &mut impl FnMut(&str)) -> Option<ClusterSettings> {
         if self.service_accounts.is_empty() {
-            wrong("needs service_accounts: those of the agents, such as \"spire:spire-agent\"");
+            wrong(
+                "requires service_accounts: list the agents' service accounts, such as \"spire:spire-agent\"",
+            );
         }
         for account in &self.service_accounts {
             let parts: Vec<_> = account.split(':').collect();
             if parts.len() != 2 || parts.contains(&"") {
                 wrong(&format!(
-                    "has the service account {account:?}, which is not namespace:name"
+                    "has the invalid service account {account:?}: expected namespace:name"
                 ));
             }
         }
         let audiences = self.audiences.clone();
         let audiences = audiences.unwrap_or_else(|| vec![AUDIENCE.to_owned()]);
         if audiences.is_empty() || audiences.iter().any(String::is_empty) {
-            wrong("needs audiences: without one, every token of its pods would do");
+            wrong("requires audiences: without one, any token of its pods would be accepted");
         }
         let below = if self.use_pod_uid { "pod/" } else { "" };
         let template = format!("/{METHOD}/{name}/{below}{{{{ .{UID_TEMPLATE_VARIABLE} }}}}");
         let path = AgentPathTemplate::parse(METHOD, &template, &[UID_TEMPLATE_VARIABLE]);
         let Some(path) = path.ok().filter(|_| !name.contains(['/', '{'])) else {
-            wrong("cannot stand in a SPIFFE ID: name it with letters, digits and -._ only");
+            wrong("is not valid in a SPIFFE ID: use only letters, digits and -._");
             return None;
         };
         Some(ClusterSettings {

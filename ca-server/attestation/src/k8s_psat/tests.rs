@@ -245,11 +245,11 @@ async fn a_token_that_is_refused_is_answered_with_the_cause_and_the_next_step() 
         (token("spire-server", NOW), "has expired", "kubelet renews"),
         (
             token("vault", NOW + 9),
-            "another audience",
+            "wrong audience",
             "audience spire-server",
         ),
         (token("spire-server", NOW + 9), "another cluster", "compare"),
-        ("x".to_owned(), "no token of a service account", "mount"),
+        ("x".to_owned(), "not a service account token", "mount"),
     ] {
         let error = bed.refusal(&token).await;
         assert!(error.contains(cause) && error.contains(step), "{error}");
@@ -257,7 +257,7 @@ async fn a_token_that_is_refused_is_answered_with_the_cause_and_the_next_step() 
     }
     let unknown = bed.attest("other", &good_token()).await.unwrap_err();
     assert!(
-        unknown.to_string().contains("\"other\" is not set up"),
+        unknown.to_string().contains("\"other\" is not configured"),
         "{unknown}"
     );
 
@@ -266,11 +266,17 @@ async fn a_token_that_is_refused_is_answered_with_the_cause_and_the_next_step() 
     let error = bed.refusal(&good_token()).await;
     assert!(error.contains("default:web is not allowed"), "{error}");
     for (user, cause) in [
-        ("system:node:spire:spire-agent", "no service account"),
-        ("system:serviceaccount:spire", "no service account"),
+        (
+            "system:node:spire:spire-agent",
+            "does not belong to a service account",
+        ),
+        (
+            "system:serviceaccount:spire",
+            "does not belong to a service account",
+        ),
         (
             "system:serviceaccount:../x:spire-agent",
-            "no service account",
+            "does not belong to a service account",
         ),
     ] {
         bed.change(|world| world.user = user);
@@ -280,7 +286,7 @@ async fn a_token_that_is_refused_is_answered_with_the_cause_and_the_next_step() 
     bed.change(|world| world.pod = None);
     let error = bed.refusal(&good_token()).await;
     assert!(
-        error.contains("the pod of the token does not exist"),
+        error.contains("the pod named in the token no longer exists"),
         "{error}"
     );
     bed.change(|world| world.pod = Some("pod-2"));
@@ -289,7 +295,7 @@ async fn a_token_that_is_refused_is_answered_with_the_cause_and_the_next_step() 
     for uid in ["", "..", "a/b", "../../server"] {
         bed.change(|world| world.node_uid = uid);
         let error = bed.refusal(&good_token()).await;
-        assert!(error.contains("cannot stand in a SPIFFE ID"), "{error}");
+        assert!(error.contains("not valid in a SPIFFE ID"), "{error}");
     }
 }
 
@@ -300,7 +306,7 @@ async fn the_audience_has_to_be_in_the_answer_and_not_only_in_the_question() {
     bed.change(|world| world.knows_audiences = false);
     let error = bed.refusal(&good_token()).await;
     assert!(
-        error.contains("not known to be for spire-server"),
+        error.contains("cannot confirm that the token's audience is spire-server"),
         "{error}"
     );
 }
@@ -327,14 +333,17 @@ async fn an_api_that_does_not_answer_delays_its_own_nodes_only() {
             matches!(error, AttestationError::VerifierUnavailable(_)),
             "{error}"
         );
-        assert!(error.to_string().contains("answer"), "{error}");
+        assert!(error.to_string().contains("did not respond"), "{error}");
     }
     bed.change(|_| {});
     bed.attest("prod", &token).await.unwrap();
 
     bed.change(|world| world.answers = Answer::Forbidden);
     let error = bed.attest("prod", &token).await.unwrap_err();
-    assert!(error.to_string().contains("refuses this server"), "{error}");
+    assert!(
+        error.to_string().contains("denied this server access"),
+        "{error}"
+    );
     assert!(matches!(error, AttestationError::VerifierUnavailable(_)));
 }
 
@@ -345,7 +354,7 @@ async fn redirects_are_not_followed_and_answers_not_repeated() {
     let bed = Bed::new("").await;
     bed.change(|world| world.answers = Answer::Elsewhere);
     let error = bed.refusal(&good_token()).await;
-    assert!(error.contains("whose log says why"), "{error}");
+    assert!(error.contains("see the server's log"), "{error}");
     assert!(!error.contains("redirected"), "{error}");
 }
 
@@ -356,26 +365,26 @@ fn a_cluster_that_anybody_could_use_is_refused() {
     let checked = settings(&format!("[clusters.x]\n{accounts}")).unwrap();
     assert_eq!(checked[0].audiences, ["spire-server"]);
     for (text, problem) in [
-        ("[clusters.x]".to_owned(), "needs service_accounts"),
+        ("[clusters.x]".to_owned(), "requires service_accounts"),
         (
             "[clusters.x]\nservice_accounts = [\"a\"]".to_owned(),
-            "not namespace:name",
+            "expected namespace:name",
         ),
         (
             format!("[clusters.x]\naudiences = []\n{accounts}"),
-            "needs audiences",
+            "requires audiences",
         ),
         (
             format!("[clusters.\"a/b\"]\n{accounts}"),
-            "cannot stand in a SPIFFE ID",
+            "not valid in a SPIFFE ID",
         ),
         (
             format!("[clusters.\"..\"]\n{accounts}"),
-            "cannot stand in a SPIFFE ID",
+            "not valid in a SPIFFE ID",
         ),
         (
             format!("[clusters.x]\n{accounts}\n[clusters.y]\n{accounts}"),
-            "in the same way as another",
+            "same connection settings as another",
         ),
     ] {
         let problems = settings(&text).unwrap_err();

@@ -40,24 +40,25 @@ impl ClusterSettings {
         let is_ours = |one| self.audiences.contains(one);
         if !review.authenticated || !review.audiences.iter().any(is_ours) {
             let audiences = self.audiences.join(", ");
-            return Err(
-                self.refusal_error(&format!("the token is not known to be for {audiences}"))
-            );
+            return Err(self.refusal_error(&format!(
+                "cannot confirm that the token's audience is {audiences}"
+            )));
         }
         let account = review.user.service_account();
-        let (namespace, account) =
-            account.ok_or_else(|| self.refusal_error("the token is of no service account"))?;
+        let (namespace, account) = account
+            .ok_or_else(|| self.refusal_error("the token does not belong to a service account"))?;
         let full_name = format!("{namespace}:{account}");
         if !self.service_accounts.contains(&full_name) {
             return Err(self.refusal_error(&format!(
-                "the service account {full_name} is not allowed: name it in the cluster's service_accounts on the \
-                 server, or run the agent under one that is"
+                "the service account {full_name} is not allowed: add it to the cluster's service_accounts on the \
+                 server, or run the agent under an allowed account"
             )));
         }
         let pod = review.user.pod();
         let (pod_name, pod_uid) = pod.ok_or_else(|| {
             self.refusal_error(
-                "the token is for no pod: mount a projected one, as docs/node-attestation.md shows",
+                "the token is not bound to a pod: mount a projected token, as described in \
+                 docs/node-attestation.md",
             )
         })?;
         Ok(AgentPod {
@@ -70,7 +71,7 @@ impl ClusterSettings {
 
     pub(super) fn node_name<'a>(&self, pod: &'a Pod) -> Result<&'a str, AttestationError> {
         as_url_path_segment(&pod.spec.node_name)
-            .ok_or_else(|| self.refusal_error("the pod is on no node yet"))
+            .ok_or_else(|| self.refusal_error("the pod is not scheduled on a node yet"))
     }
 
     /// Derives the node's identity and selectors from the responses.
@@ -87,9 +88,9 @@ impl ClusterSettings {
         let agent = self.token_owner(review)?;
         // The pod may have been replaced by another with the same name.
         if pod.metadata.uid != agent.pod_uid {
-            return Err(
-                self.refusal_error("the pod was deleted: the agent in its place has its own token")
-            );
+            return Err(self.refusal_error(
+                "the pod was deleted: the agent that replaces it has its own token",
+            ));
         }
         let facts = [
             ("cluster", self.name.as_str()),

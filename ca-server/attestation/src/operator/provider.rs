@@ -39,7 +39,7 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 #[derive(Debug, Clone, Error)]
 pub enum ProviderError {
     /// The provider is unreachable, or was on a recent attempt.
-    #[error("the identity provider {issuer} cannot be asked: {reason}")]
+    #[error("cannot query the identity provider {issuer}: {reason}")]
     Unreachable {
         issuer: String,
         /// A description of the failure.
@@ -215,10 +215,10 @@ impl OidcProvider {
             Err(error) => {
                 match self.provider_use {
                     ProviderUse::SignIn => {
-                        tracing::warn!(%error, "nobody can sign in by a browser");
+                        tracing::warn!(%error, "browser sign-in is unavailable");
                     }
                     ProviderUse::ProgramTokens => {
-                        tracing::warn!(%error, "no token of this issuer can be verified");
+                        tracing::warn!(%error, "cannot verify tokens from this issuer");
                     }
                 }
                 *failed = Some((issuer.to_owned(), Instant::now(), error.clone()));
@@ -235,18 +235,18 @@ impl OidcProvider {
         let place = format!("{}{DISCOVERY_PATH}", issuer.trim_end_matches('/'));
         let place: WebAddress = place
             .parse()
-            .map_err(|error| nonsense(format!("its own address {error}")))?;
+            .map_err(|error| nonsense(format!("its issuer URL {error}")))?;
         let document = self.get(issuer, &place, &place).await?;
         let document: DiscoveryDocument =
             serde_json::from_slice(&document).map_err(|error| nonsense(error.to_string()))?;
         if document.issuer != issuer {
             let found: String = document.issuer.chars().take(200).collect();
-            return Err(nonsense(format!("it says that it is {found:?}")));
+            return Err(nonsense(format!("it reports the issuer {found:?}")));
         }
         // A remote provider must not be able to direct clients to services on their own host.
         let checked = |name: &str, address: &str| match address.parse::<WebAddress>() {
             Ok(address) if address.is_https() || !place.is_https() => Ok(address),
-            Ok(_) => Err(nonsense(format!("its {name} is not encrypted"))),
+            Ok(_) => Err(nonsense(format!("its {name} does not use HTTPS"))),
             Err(error) => Err(nonsense(format!("its {name} {error}"))),
         };
         if self.provider_use == ProviderUse::SignIn {
@@ -256,7 +256,8 @@ impl OidcProvider {
         let keys = checked("jwks_uri", &document.jwks_uri)?;
         if self.provider_use == ProviderUse::ProgramTokens && !may_have_keys_at(&place, &keys) {
             return Err(nonsense(format!(
-                "its jwks_uri {keys} leads into a private network; an admin can give its keys instead: `mintmark issuer add --keys FILE`"
+                "its jwks_uri {keys} points to a private network; an admin can provide the keys instead: \
+                 `mintmark issuer add --keys FILE`"
             )));
         }
         let keys = self.get(issuer, &place, &keys).await?;
@@ -267,7 +268,7 @@ impl OidcProvider {
             tracing::warn!(
                 issuer,
                 skipped,
-                "the issuer publishes signing keys that cannot be used"
+                "the issuer publishes unusable signing keys"
             );
         }
         Ok(ProviderMetadata {

@@ -100,11 +100,11 @@ impl RawX509Pop {
 
     fn check_external(&self, fault: &mut ConfigFaultReporter<'_>) -> Option<TrustedNodes> {
         if self.ca_bundle_paths.is_empty() {
-            let problem = "must name the files with the authorities' certificates";
+            let problem = "must list the CA certificate files";
             fault("attestation.x509pop.ca_bundle_paths", problem.to_owned());
         }
         if self.svid_prefix.is_some() {
-            let problem = "needs mode = \"spiffe\"";
+            let problem = "requires mode = \"spiffe\"";
             fault("attestation.x509pop.svid_prefix", problem.to_owned());
         }
         let template = self.agent_path_template.as_deref();
@@ -126,7 +126,7 @@ impl RawX509Pop {
     }
 
     fn check_spiffe(&self, fault: &mut ConfigFaultReporter<'_>) -> Option<TrustedNodes> {
-        let not_here = "belongs to mode = \"external_pki\"";
+        let not_here = "requires mode = \"external_pki\"";
         if !self.ca_bundle_paths.is_empty() {
             fault("attestation.x509pop.ca_bundle_paths", not_here.to_owned());
         }

@@ -68,7 +68,7 @@ impl IndexFile {
         match shelf.load() {
             Ok((summaries, mark)) => (shelf, summaries, mark),
             Err(error) => {
-                tracing::warn!(%error, "the search index of the audit log cannot be read, and is made again");
+                tracing::warn!(%error, "cannot read the audit log's search index; rebuilding it");
                 shelf.remove_all();
                 (shelf, Vec::new(), None)
             }
@@ -147,7 +147,7 @@ impl IndexFile {
         if self.disk.exists(&self.path).unwrap_or(false)
             && let Err(error) = self.disk.remove_file(&self.path)
         {
-            tracing::warn!(%error, path = %self.path.display(), "a damaged search index cannot be removed");
+            tracing::warn!(%error, path = %self.path.display(), "failed to remove a corrupt search index");
         }
     }
 

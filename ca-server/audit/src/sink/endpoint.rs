@@ -101,7 +101,7 @@ impl WebEndpoint {
         match &self.ca {
             _ if !self.address.is_https() => Ok(None),
             Some(ca) => load_root_certificates(&*host.disk, ca).map(Some),
-            None => Err(self.sink_error("no roots are given for it")),
+            None => Err(self.sink_error("no root certificates are configured")),
         }
     }
 
@@ -145,7 +145,7 @@ pub(super) fn load_root_certificates(
     let content = disk.read(path).map_err(|error| failed(path, error))?;
     let roots = pem::parse_certificates(&content).map_err(|error| failed(path, error))?;
     if roots.is_empty() {
-        return Err(failed(path, "it has no certificate"));
+        return Err(failed(path, "it contains no certificate"));
     }
     Ok(roots)
 }
@@ -188,7 +188,7 @@ fn headers(path: &Path, content: &SecretBytes) -> Result<HeaderMap, SinkError> {
             (!is_ours.contains(&name)).then_some((name, value))
         });
         let (name, value) = parts
-            .ok_or_else(|| failed(path, format!("line {number} is no header that can be sent")))?;
+            .ok_or_else(|| failed(path, format!("line {number} is not a valid HTTP header")))?;
         headers.append(name, value);
     }
     Ok(headers)

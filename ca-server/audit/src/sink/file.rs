@@ -207,7 +207,7 @@ impl SinkFiles {
         let mut name = self.path.as_os_str().to_owned();
         name.push(format!(".epoch-{epoch}"));
         let aside = PathBuf::from(name);
-        tracing::info!(file = %aside.display(), "the cluster was restored: the copy of its earlier log is put aside");
+        tracing::info!(file = %aside.display(), "the cluster was restored; moving the copy of its previous audit log aside");
         present(self.disk.rename(&self.path, &aside), &self.path)?;
         let removed = self.disk.remove_file(&self.cursor);
         removed.map_err(|error| failed(&self.cursor, error))
@@ -221,10 +221,10 @@ impl SinkFiles {
             resource: self.cursor.display().to_string(),
             problem,
         };
-        let cursor: FileCursor =
-            serde_json::from_slice(&bytes).map_err(|_| unusable("it is not a cursor"))?;
+        let cursor: FileCursor = serde_json::from_slice(&bytes)
+            .map_err(|_| unusable("it is not a valid cursor file"))?;
         if cursor.version != CURSOR_VERSION {
-            return Err(unusable("a newer server wrote it"));
+            return Err(unusable("it was written by a newer server version"));
         }
         Ok(Some(cursor))
     }
@@ -253,11 +253,11 @@ impl SinkFiles {
                 LastLine::Leaf(_) | LastLine::Torn => unknown = true,
                 // The tail of a line that started before the inspected range.
                 _ if number == 0 && start > 0 => known = place,
-                LastLine::Other => return Err(self.unusable("it holds something else")),
+                LastLine::Other => return Err(self.unusable("it has unexpected content")),
             }
         }
         if start > 0 && last.is_none() {
-            return Err(self.unusable("its last line is longer than any of a leaf"));
+            return Err(self.unusable("its last line is too long to be an audit event"));
         }
         if known < length {
             self.cut_off(known)?;
@@ -276,17 +276,17 @@ impl SinkFiles {
         let (whole, partial) = match end.iter().rposition(|byte| *byte == b'\n') {
             Some(line_break) => end.split_at(line_break.saturating_add(1)),
             None if start == 0 => end.split_at(0),
-            None => return Err(self.unusable("its last line is longer than any of a leaf")),
+            None => return Err(self.unusable("its last line is too long to be an audit event")),
         };
         let mut lines = whole.split_inclusive(|byte| *byte == b'\n');
         let last = match lines.next_back().map(LastLine::of) {
             Some(LastLine::Leaf(leaf)) => Some(leaf),
-            Some(_) => return Err(self.unusable("its last line is not a leaf")),
+            Some(_) => return Err(self.unusable("its last line is not an audit event")),
             None => None,
         };
         if !partial.is_empty() {
             if last.is_none() {
-                return Err(self.unusable("it holds something else"));
+                return Err(self.unusable("it has unexpected content"));
             }
             self.cut_off(length.saturating_sub(partial.len() as u64))?;
         }
@@ -300,7 +300,7 @@ impl SinkFiles {
     }
 
     fn cut_off(&self, length: u64) -> Result<(), SinkError> {
-        tracing::info!(file = %self.path.display(), length, "cutting off unfinished lines");
+        tracing::info!(file = %self.path.display(), length, "truncating incomplete lines");
         self.disk
             .truncate(&self.path, length)
             .map_err(|error| failed(&self.path, error))

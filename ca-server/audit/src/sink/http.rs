@@ -93,7 +93,10 @@ fn key(path: &Path, content: &SecretBytes) -> Result<hmac::Key, SinkError> {
     let bytes = bytes.ok().map(SecretBytes::from);
     match bytes.filter(|bytes| KEY_BYTES.contains(&bytes.expose().len())) {
         Some(bytes) => Ok(hmac::Key::new(hmac::HMAC_SHA256, bytes.expose())),
-        None => Err(failed(path, "it does not hold 24 to 64 bytes in base64")),
+        None => Err(failed(
+            path,
+            "it must contain 24 to 64 base64-encoded bytes",
+        )),
     }
 }
 

@@ -42,7 +42,7 @@ impl RecordReceiver for OtlpReceiver {
         let answer = self.endpoint.post(&self.host, headers, body.into()).await?;
         match partial_success(answer) {
             Some(partial) if partial.rejected_log_records > 0 => {
-                let said = format!("it rejects records: {:?}", partial.error_message);
+                let said = format!("the receiver rejected records: {:?}", partial.error_message);
                 Err(DeliveryError::RejectedRecords(
                     self.endpoint.sink_error(said),
                 ))

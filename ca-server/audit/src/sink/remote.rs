@@ -288,7 +288,7 @@ impl RemoteSink {
                     sink = self.name,
                     leaf = index,
                     error = refused.why,
-                    "an audit sink rejects a leaf; it is tried again for an hour, and the others go on"
+                    "an audit sink rejected an event; retrying it for an hour while later events are delivered"
                 );
             }
             refused.times = refused.times.saturating_add(1);
@@ -316,7 +316,7 @@ impl RemoteSink {
             return Err(SinkError::Failed {
                 resource: self.name.clone(),
                 source: format!(
-                    "it refuses {REJECTED_LEAVES_MAX} leaves and has to take some first"
+                    "it has rejected {REJECTED_LEAVES_MAX} events; export is paused until it accepts some of them"
                 )
                 .into(),
             });
@@ -345,13 +345,15 @@ impl RemoteSink {
                 sink = self.name,
                 leaf = record.index,
                 error = %describe_with_causes(&error),
-                "an audit sink rejects a leaf and even its placeholder, and will miss it; `mintmark audit tail` shows the leaf"
+                "an audit sink rejected both an event and its placeholder; skipping the event, which `mintmark \
+                 audit tail` still shows"
             );
         } else {
             tracing::warn!(
                 sink = self.name,
                 leaf = record.index,
-                "an audit sink kept rejecting a leaf and got a placeholder instead; `mintmark audit tail` shows the leaf"
+                "an audit sink repeatedly rejected an event, so a placeholder was sent instead; `mintmark audit \
+                 tail` shows the event"
             );
         }
         self.progress.refused.remove(&record.index);
@@ -448,9 +450,9 @@ fn read(disk: &dyn Disk, path: &Path) -> Result<Option<RemoteCursor>, SinkError>
         return Ok(None);
     };
     let cursor: RemoteCursor =
-        serde_json::from_slice(&bytes).map_err(|_| unusable("it is not a cursor"))?;
+        serde_json::from_slice(&bytes).map_err(|_| unusable("it is not a valid cursor file"))?;
     if cursor.version != CURSOR_VERSION {
-        return Err(unusable("a newer server wrote it"));
+        return Err(unusable("it was written by a newer server version"));
     }
     Ok(Some(cursor))
 }

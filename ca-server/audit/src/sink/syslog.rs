@@ -57,7 +57,7 @@ impl RecordReceiver for SyslogReceiver {
         let messages: String = records.iter().map(|record| self.frame(record)).collect();
         let sending = tokio::time::timeout(TIMEOUT, self.send(config, messages.as_bytes()));
         let sent = sending.await.unwrap_or_else(|_| {
-            let message = "it has not read everything in time, or does not close the connection";
+            let message = "timed out waiting for it to read all data and close the connection";
             Err(io::Error::new(io::ErrorKind::TimedOut, message))
         });
         sent.map_err(|error| DeliveryError::Temporary(self.failed(error)))
@@ -71,7 +71,7 @@ impl SyslogReceiver {
         let mut config = config.map_err(|error| failed(&self.ca_file, error))?;
         if let Some(svid) = &self.client_svid {
             if svid.svid().is_none() {
-                return Err(self.failed("this server has no SVID to show yet"));
+                return Err(self.failed("this server has no SVID to authenticate with yet"));
             }
             config.client_auth_cert_resolver = client_certificate_resolver(Arc::clone(svid));
         }
@@ -98,7 +98,7 @@ impl SyslogReceiver {
             // Some receivers close the connection without a TLS close_notify.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Ok(_) => {
-                let message = "it answers, which no receiver of syslog does";
+                let message = "it sent a response, so it is not a syslog receiver";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             Err(error) => return Err(error),

@@ -203,7 +203,7 @@ struct IdHider(hmac::Key);
 impl IdHider {
     fn new(secret: &IdHidingSecret) -> Result<Self, SinkError> {
         let key = (secret.0)().map_err(|error| SinkError::Failed {
-            resource: "the key that hides SPIFFE IDs".to_owned(),
+            resource: "the key for masking SPIFFE IDs".to_owned(),
             source: error.into(),
         })?;
         Ok(Self(key))

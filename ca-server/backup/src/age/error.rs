@@ -12,33 +12,31 @@ pub(super) const SCRYPT_WORK_FACTOR_MAX: u8 = 20;
 #[derive(Debug, Error)]
 pub enum AgeError {
     /// The file does not start with an age header.
-    #[error("it is not a file that was encrypted with age")]
+    #[error("it is not an age-encrypted file")]
     NotAgeFile,
     /// The header is malformed.
-    #[error("its header is damaged: {0}")]
+    #[error("its header is corrupt: {0}")]
     InvalidHeader(&'static str),
     /// None of the identities is a recipient.
     #[error("it is not encrypted for this key")]
     NoMatchingKey,
     /// The file is encrypted with a passphrase.
-    #[error("it is encrypted with a passphrase, not for a key")]
+    #[error("it is encrypted with a passphrase, not a key")]
     NeedsPassphrase,
     /// The file is encrypted to a key.
-    #[error("it is encrypted for a key, not with a passphrase")]
+    #[error("it is encrypted with a key, not a passphrase")]
     NeedsKey,
     /// The passphrase is incorrect.
     #[error("the passphrase is wrong")]
     WrongPassphrase,
     /// The scrypt work factor would require too much memory.
-    #[error(
-        "its passphrase needs a work factor of {0}, and more than {SCRYPT_WORK_FACTOR_MAX} is refused"
-    )]
+    #[error("its scrypt work factor is {0}, but the maximum is {SCRYPT_WORK_FACTOR_MAX}")]
     WorkFactorTooHigh(u32),
     /// The payload is corrupt or truncated.
-    #[error("it is damaged or cut off after {0} bytes of content")]
+    #[error("it is corrupt or truncated after {0} bytes of content")]
     DamagedAfterBytes(u64),
     /// The cryptographic library failed.
-    #[error("the cryptographic library refused")]
+    #[error("a cryptographic operation failed")]
     CryptoFailure,
     /// Reading the file failed.
     #[error("it cannot be read")]

@@ -26,19 +26,19 @@ const KEY_BYTES: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AgeKeyError {
     /// Expected a public key, but found a secret key.
-    #[error("this is a secret key; name the public key that belongs to it, which begins with age1")]
+    #[error("this is a secret key; specify its public key, which starts with age1")]
     UnexpectedSecretKey,
     /// Expected a secret key, but found a public key.
-    #[error("this is a public key; the secret key begins with AGE-SECRET-KEY-1")]
+    #[error("this is a public key; the secret key starts with AGE-SECRET-KEY-1")]
     UnexpectedPublicKey,
     /// The key type is not supported.
-    #[error("only keys that begin with age1 and that age-keygen makes by default are supported")]
+    #[error("only age-keygen's default key type, which starts with age1, is supported")]
     UnsupportedKeyType,
     /// The key is malformed.
-    #[error("it is not a key of age: characters are missing or changed")]
+    #[error("invalid age key: characters are missing or incorrect")]
     Malformed,
     /// The file contains no key.
-    #[error("the file holds no line that begins with AGE-SECRET-KEY-1")]
+    #[error("the file has no line that starts with AGE-SECRET-KEY-1")]
     NoKeyInFile,
 }
 

@@ -76,12 +76,12 @@ fn dearmor(text: &str) -> Result<Vec<u8>, AgeError> {
         .strip_prefix(BEGIN)
         .and_then(|text| text.strip_suffix(END))
         .ok_or(AgeError::InvalidHeader(
-            "the last line of its text is missing",
+            "the end marker of its ASCII armor is missing",
         ))?;
     let body: String = body.lines().map(str::trim).collect();
     STANDARD
         .decode(body)
-        .map_err(|_| AgeError::InvalidHeader("its text is damaged"))
+        .map_err(|_| AgeError::InvalidHeader("its ASCII armor is malformed"))
 }
 
 #[cfg(test)]

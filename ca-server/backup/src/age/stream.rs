@@ -40,7 +40,7 @@ impl<R: Read> BoundedFile<R> {
             .any(is_mac_line)
         {
             return Err(AgeError::InvalidHeader(
-                "it is cut off, or has more than 64 KiB or 1,000 lines",
+                "it is truncated, or exceeds 64 KiB or 1,000 lines",
             ));
         }
         Ok(Self { start, rest: input })

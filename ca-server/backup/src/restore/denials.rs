@@ -158,7 +158,7 @@ pub enum DenialKind {
 
 /// An error parsing the name of a denial kind.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the kinds are {}", DenialKind::ALL.map(DenialKind::name).join(", "))]
+#[error("valid kinds are {}", DenialKind::ALL.map(DenialKind::name).join(", "))]
 pub struct DenialKindError;
 
 impl DenialKind {

@@ -7,11 +7,11 @@ use thiserror::Error;
 /// An error turning a restored state into the data of a new server.
 #[derive(Debug, Error)]
 pub enum NewEpochError {
-    #[error("the new data cannot be written")]
+    #[error("cannot write the restored data")]
     Store(#[from] StoreError),
-    #[error("the cluster's keys cannot be opened")]
+    #[error("cannot decrypt the cluster's keys")]
     Keys(#[from] KeyringError),
     /// The state is unusable, or refused a command.
-    #[error("the new epoch cannot begin: {0}")]
+    #[error("cannot start the new epoch: {0}")]
     Refused(String),
 }

@@ -22,7 +22,7 @@ use mintmark_state::changes::{ChangeAssembler, is_continuation};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogCopyError {
     /// A line is not an audit event.
-    #[error("line {line} is not a leaf of the audit log: {problem}")]
+    #[error("line {line} is not a valid audit event: {problem}")]
     InvalidLine {
         /// The line number, starting at 1.
         line: usize,
@@ -30,7 +30,7 @@ pub enum LogCopyError {
     },
     /// The copy ends before the backup does, so it does not cover the lost period.
     #[error(
-        "the copy ends with leaf {last_leaf}, and the backup has {known_leaf_count} leaves already"
+        "the copy ends at event {last_leaf}, but the backup already has {known_leaf_count} events"
     )]
     TooOld {
         /// Index of the copy's last event.
@@ -39,21 +39,21 @@ pub enum LogCopyError {
         known_leaf_count: u64,
     },
     /// The copy has a gap.
-    #[error("leaf {first_missing_leaf} is missing in the copy")]
+    #[error("event {first_missing_leaf} is missing from the copy")]
     Gap {
         /// Index of the first missing event.
         first_missing_leaf: u64,
     },
     /// The copy is from a different log.
-    #[error("leaf {leaf} of the copy is not leaf {leaf} of the backup: they are of two clusters")]
+    #[error(
+        "event {leaf} differs between the copy and the backup: they are from different clusters"
+    )]
     LogMismatch {
         /// Index of the first event that differs.
         leaf: u64,
     },
     /// An event that may be a denial has been erased.
-    #[error(
-        "leaf {leaf} ({action}) has only its hash left in the copy, so it does not say whom to deny"
-    )]
+    #[error("cannot determine what to deny: the copy has only the hash of event {leaf} ({action})")]
     ErasedLeaf {
         /// Index of the first such event.
         leaf: u64,
@@ -61,7 +61,7 @@ pub enum LogCopyError {
     },
     /// The subject of a denial is redacted.
     #[error(
-        "leaf {leaf} ({action}) hides its SPIFFE IDs in the copy, so it does not say whom to deny"
+        "cannot determine what to deny: the copy masks the SPIFFE IDs of event {leaf} ({action})"
     )]
     RedactedLeaf {
         /// Index of the first such event.

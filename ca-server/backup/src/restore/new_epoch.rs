@@ -31,7 +31,8 @@ const SKIPPED_EPOCHS_MAX: u64 = 32;
 /// If the state has no valid key.
 pub fn trust_domain_pin_of(state: &State) -> Result<TrustDomainKeyPin, NewEpochError> {
     let key = state.trust_domain_key();
-    let key = key.ok_or_else(|| NewEpochError::Refused("there is no cluster in it".to_owned()))?;
+    let key =
+        key.ok_or_else(|| NewEpochError::Refused("it contains no initialized cluster".to_owned()))?;
     let broken =
         |error: &dyn std::error::Error| NewEpochError::Refused(describe_with_causes(error));
     let certificate = CaCertificate::parse(&key.certificate).map_err(|error| broken(&error))?;

@@ -28,7 +28,7 @@ pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), StoreEr
             Err(ReadLeavesError::NotFetchedYet { .. }) => {
                 tracing::warn!(
                     leaf = next,
-                    "an audit leaf is lost: this server never had it"
+                    "an audit event is lost: this server never received it"
                 );
                 next = next.saturating_add(1);
             }

@@ -290,7 +290,7 @@ pub fn parse_rules(file: &str, content: &[u8]) -> Result<Vec<DetectionRule>, Rul
     });
     let rules: Vec<DetectionRule> = rules.collect::<Result<_, _>>()?;
     match rules.is_empty() {
-        true => Err(wrong("it has no rule".to_owned())),
+        true => Err(wrong("it contains no rules".to_owned())),
         false => Ok(rules),
     }
 }
@@ -318,10 +318,10 @@ impl RuleDocument {
                     Some(threshold),
                 )
             }
-            _ => return Err("a rule has either a detection or a correlation".to_owned()),
+            _ => return Err("a rule must have either a detection or a correlation".to_owned()),
         };
         if subject_fields.is_empty() {
-            return Err("`fields` or `group-by` has to say whom it is about".to_owned());
+            return Err("`fields` or `group-by` must identify the subject".to_owned());
         }
         Ok(DetectionRule {
             name: self.word(),
@@ -340,12 +340,14 @@ impl Correlation {
     fn threshold(&self) -> Result<Threshold, String> {
         let distinct_field = self.condition.field.clone();
         if (self.r#type == CorrelationType::ValueCount) != distinct_field.is_some() {
-            return Err("value_count needs a field, and event_count has none".to_owned());
+            return Err("value_count requires a field, and event_count takes none".to_owned());
         }
         // The counted events are kept in memory, so both values are bounded.
         if !(1..=10_000).contains(&self.condition.gte) || self.timespan.0 > Duration::from_hours(24)
         {
-            return Err("it can count up to 10000 leaves within at most 24 hours".to_owned());
+            return Err(
+                "a correlation can count at most 10000 events within at most 24 hours".to_owned(),
+            );
         }
         Ok(Threshold {
             count: self.condition.gte,
@@ -376,7 +378,8 @@ fn event_pattern(detection: &BTreeMap<String, Value>) -> Result<EventPattern, St
         };
         if !selections.contains_key(name) {
             return Err(format!(
-                "condition {condition:?} has to join selections with `and` and `and not`; {name:?} is none"
+                "condition {condition:?} must join selections with `and` and `and not`; {name:?} is not a \
+                 selection"
             ));
         }
         all_of.push((is_wanted, name.to_owned()));
@@ -411,11 +414,13 @@ fn value_pattern(field: &str, modifier: &str, value: &Value) -> Result<ValuePatt
         (_, Some(text)) if !text.contains('\\') => {
             Ok(ValuePattern::Text(format!("{before}{text}{after}")))
         }
-        _ => Err(format!("{field} has a value that is not supported")),
+        _ => Err(format!("{field} has an unsupported value")),
     };
     let number = |holds: fn(Ordering) -> bool| match value.as_i64() {
         Some(bound) => Ok(ValuePattern::Number(holds, bound)),
-        None => Err(format!("{field}|{modifier} needs an integer, not {value}")),
+        None => Err(format!(
+            "{field}|{modifier} requires an integer, not {value}"
+        )),
     };
     match modifier {
         "" => text("", ""),

@@ -66,7 +66,7 @@ fn fed_18_19_a_certificate_that_clients_refuse_is_noticed_and_the_last_one_stays
     let other = shown(&certificate).unwrap();
     assert!(!Arc::ptr_eq(&good, &other), "it is reloaded");
     write_pair(&*disk, "ca.test", false);
-    assert!(load().unwrap_err().contains("signed itself"));
+    assert!(load().unwrap_err().contains("self-signed"));
     let for_private_clients = WebCertificate::new(files(), None);
     assert_eq!(for_private_clients.load(&*disk, START_TIME), Ok(()));
 }
@@ -83,7 +83,7 @@ fn a_renewed_certificate_counts_and_a_broken_one_does_not() {
     // Between the two files of a renewal.
     write(&*disk, CERTIFICATE, &renewed);
     let problem = load().unwrap_err();
-    assert_eq!(problem, "/web.key: it is not the key of the certificate");
+    assert_eq!(problem, "/web.key: it does not match the certificate");
     assert!(Arc::ptr_eq(&before, &shown(&certificate).unwrap()));
     write(&*disk, KEY, &its_key);
     assert_eq!(load(), Ok(()));

@@ -54,7 +54,7 @@ impl RawEntrySettings {
         let domain = self.cluster_domain.clone();
         let domain = domain.unwrap_or_else(|| "cluster.local".to_owned());
         if !domain.is_empty() && !is_object_name(&domain) {
-            let problem = "is no domain, such as cluster.local".to_owned();
+            let problem = "must be a domain, such as cluster.local".to_owned();
             report_problem("kubernetes.entries.cluster_domain", problem);
         }
         let ignored = self.ignore_namespaces.clone();

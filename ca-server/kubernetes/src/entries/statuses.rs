@@ -140,12 +140,7 @@ impl ResourceStatuses {
             let path = format!("{GROUP}/{plural}/{name}/status");
             if let Err(error) = api.apply::<IgnoredAny>(&path, &object).await {
                 let error = describe_with_causes(&error);
-                tracing::warn!(
-                    kind,
-                    name,
-                    error,
-                    "the status of a resource cannot be written"
-                );
+                tracing::warn!(kind, name, error, "failed to update a resource's status");
                 return;
             }
         }

@@ -351,7 +351,7 @@ impl KubernetesView {
             && self.settings.assignment.is_none()
         {
             return Err(
-                "admin and downstream are off: set kubernetes.entries.allow_roles on the servers"
+                "admin and downstream are disabled: set kubernetes.entries.allow_roles on the servers"
                     .to_owned(),
             );
         }

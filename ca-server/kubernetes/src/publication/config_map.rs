@@ -62,16 +62,20 @@ impl RawConfigMap {
         ];
         for (at, name) in names {
             if name.is_some_and(|name| !is_object_name(name)) {
-                report_problem(at, "is not 1 to 253 of a-z, 0-9, '-' and '.'".to_owned());
+                report_problem(
+                    at,
+                    "must be 1 to 253 characters from a-z, 0-9, '-' and '.'".to_owned(),
+                );
             }
         }
         let is_of_key = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         if key.is_empty() || key.len() > OBJECT_NAME_LEN_MAX || !key.chars().all(is_of_key) {
-            let problem = "is not 1 to 253 letters, digits, '-', '.' or '_'".to_owned();
+            let problem = "must be 1 to 253 letters, digits, '-', '.' or '_'".to_owned();
             report_problem("bundle.config_map.key", problem);
         }
         if key == DOCUMENT_KEY {
-            let problem = format!("is {DOCUMENT_KEY:?}, which is the key of the SPIFFE document");
+            let problem =
+                format!("is {DOCUMENT_KEY:?}, which is reserved for the SPIFFE bundle document");
             report_problem("bundle.config_map.key", problem);
         }
         if namespace.is_none() && self.kubeconfig.is_some() {
@@ -225,7 +229,7 @@ mod tests {
         let refused = publisher("other").publish(&bundle).await.unwrap_err();
         let said = describe_with_causes(&refused);
         assert!(
-            said.starts_with("the ConfigMap bundle cannot be written: "),
+            said.starts_with("cannot write the ConfigMap bundle: "),
             "{said}"
         );
         assert!(said.ends_with("configmaps is forbidden"), "{said}");

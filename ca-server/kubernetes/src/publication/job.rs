@@ -127,7 +127,7 @@ impl PublicationProgress {
 
     fn succeeded(&mut self, bundle: Arc<Bundle>, now: Instant) {
         if !self.told.is_empty() {
-            tracing::info!("the trust bundle is published again");
+            tracing::info!("trust bundle publication has recovered");
         }
         *self = Self {
             last: Some((bundle, now)),
@@ -143,7 +143,7 @@ impl PublicationProgress {
         if reason != self.told {
             tracing::warn!(
                 reason,
-                "the trust bundle could not be published; this server keeps trying, and nothing else is held up"
+                "failed to publish the trust bundle; retrying, other operations are unaffected"
             );
             self.told = reason;
         }

@@ -27,7 +27,7 @@ pub enum StatusPageAudience {
 
 /// An invalid value for `listen.status_page`.
 #[derive(Debug, Error)]
-#[error("is {0:?}, but is one of off, loopback, everyone")]
+#[error("is {0:?}, but must be one of off, loopback, everyone")]
 pub struct UnknownStatusPageAudience(String);
 
 impl FromStr for StatusPageAudience {

@@ -171,7 +171,7 @@ async fn who_gets_nothing_hears_why() {
             json!({ "aud": ["mintmark:example.org", "other"] }),
             "audience",
         ),
-        (json!({ "iss": "https://elsewhere" }), "does not know"),
+        (json!({ "iss": "https://elsewhere" }), "unknown issuer"),
         (json!({ "exp": 1_000 }), "expired"),
         // The error lists the selectors that an operator needs to write the entry.
         (json!({ "repository_id": "8" }), "github:repository_id:8"),
@@ -206,7 +206,7 @@ async fn servers_ask_only_issuers_that_an_admin_added() {
         let claims = json!({ "iss": issuer, "aud": "mintmark:example.org", "repository_id": "7" });
         let (key, token) = (KeyPair::generate().unwrap(), thief.id_token(&claims));
         let refused = place.exchange(&key, &token, |_| {}).await.unwrap_err();
-        assert!(refused.message().contains("does not know"), "{refused}");
+        assert!(refused.message().contains("unknown issuer"), "{refused}");
     }
     let asked = [&thief, &place.provider].map(|one| one.behaviour().keys_asked);
     assert_eq!(asked, [0, 0]);

@@ -350,17 +350,17 @@ async fn what_is_wrong_with_a_token_keeps_its_bearer_out() {
     for (changes, says) in [
         (json!({ "exp": now - 100 }), "expired"),
         (json!({ "iat": now + 100 }), "clocks"),
-        (json!({ "aud": "wiki" }), "another client"),
+        (json!({ "aud": "wiki" }), "not issued for the client"),
         (
             json!({ "aud": [CLIENT_ID, "wiki"], "azp": "wiki" }),
-            "another client",
+            "not issued for the client",
         ),
         (json!({ "iss": "https://evil.example" }), "issuer"),
         (
             json!({ "nonce": "made-for-another-key" }),
-            "not made for this key",
+            "not bound to this key",
         ),
-        (json!({ "nonce": null }), "not made for this key"),
+        (json!({ "nonce": null }), "not bound to this key"),
     ] {
         let said = refused(place.sign_in(&key, changes).await, "MM-1351");
         assert!(said.contains(says), "{says}: {said}");
@@ -456,7 +456,7 @@ async fn a_provider_that_is_down_slow_or_lies_lets_nobody_in_until_it_is_back() 
     place.provider.behaviour().delay = Duration::ZERO;
     place.provider.behaviour().says_to_be = Some("https://login.example.org".to_owned());
     let said = refused(ask().await, "MM-1352");
-    assert!(said.contains("says that it is"), "{said}");
+    assert!(said.contains("reports the issuer"), "{said}");
     tokio::time::sleep(Duration::from_secs(5)).await;
     place.provider.behaviour().says_to_be = None;
     ask().await.unwrap();
@@ -539,7 +539,7 @@ async fn a_session_is_renewed_while_the_provider_agrees_for_twelve_hours_at_most
             .await,
         "MM-1351",
     );
-    assert!(said.contains("another person"), "{said}");
+    assert!(said.contains("different users"), "{said}");
     let now = place.server.host.clock.now().unix_secs();
     refused(
         place

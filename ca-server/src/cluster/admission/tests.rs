@@ -113,7 +113,11 @@ async fn a_pod_joins_under_its_own_name_only_and_not_while_the_server_of_that_na
     let other = cluster.join(12, "ca-server-2", "ca-server-1").await;
     assert!(other.unwrap_err().contains("is not ca-server-1"));
     let stranger = cluster.join(13, "web-0", "web-0").await;
-    assert!(stranger.unwrap_err().contains("no pod of the StatefulSet"));
+    assert!(
+        stranger
+            .unwrap_err()
+            .contains("not belong to the StatefulSet")
+    );
 
     // The receiving server is itself the first pod, so the caller is using another pod's token.
     let mut first = consensus.read(|state| state.server(own).unwrap().clone());

@@ -133,7 +133,7 @@ async fn unusable_files_are_named_with_their_problem() {
     files.write_key("/ca.key", &root_key, MODE_PUBLIC);
     assert!(problem().await.contains("mode is 644"));
     files.write_key("/ca.key", &key(KeyAlgorithm::EcP256), MODE_SECRET);
-    assert!(problem().await.contains("is not the key of its"));
+    assert!(problem().await.contains("does not match its certificate"));
 }
 
 #[tokio::test]

@@ -81,7 +81,7 @@ fn stop_a_delayed_action(grace: &RemoteUser) {
     let mut waiting = command.stderr(Stdio::piped()).spawn().unwrap();
     let said = BufReader::new(waiting.stderr.take().unwrap()).lines();
     let mut lines = said.map_while(Result::ok);
-    let notice = lines.find(|line| line.contains("This is done at")).unwrap();
+    let notice = lines.find(|line| line.contains("This runs at")).unwrap();
 
     let request = waiting_request(grace);
     let id = request["id"].as_str().unwrap();

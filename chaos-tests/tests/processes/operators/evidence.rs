@@ -50,7 +50,7 @@ fn evidence_has_the_bundle_and_the_redacted_configuration_and_verifies_elsewhere
     let whole = std::fs::read(path("incident.tar")).unwrap();
     std::fs::write(path("changed.tar"), with_another_laptop(whole)).unwrap();
     let refused = complaint(&verify("changed.tar"));
-    assert!(refused.contains("another text"), "{refused}");
+    assert!(refused.contains("different record"), "{refused}");
     super::refused(&dev, &["incident", "show", "2"], 3, "MM-3683");
 
     let detect = |rule: &str, exit: i32, says: &str| {

@@ -144,7 +144,12 @@ mod tests {
             (340, "issuing root", Severity::Warning, "expires at"),
             (400, "issuing root", Severity::Critical, ""),
             (1, "issuing", Severity::Warning, "do not end with a root"),
-            (1, "root", Severity::Critical, "is not the key"),
+            (
+                1,
+                "root",
+                Severity::Critical,
+                "does not match its certificate",
+            ),
             (1, "", Severity::Critical, "/ca.pem"),
         ] {
             let host = MemoryHost::new(BEGIN.saturating_add(DAY * day), 1).host();

@@ -9,7 +9,7 @@ is_told() { kubectl -n strict get events --field-selector "involvedObject.name=$
 request_of() { kubectl -n strict get podcertificaterequests --field-selector "spec.podName=$1" -o "jsonpath={.items[0].$2}"; }
 
 answers start_pod files files ECDSAP256
-answers is_told files 'no registration entry is for this pod'
+answers is_told files 'no registration entry matches this pod'
 is_explained() { kubectl mintmark explain pod files -n strict | grep 'verdict.*create one with the selectors k8s:ns:strict'; }
 answers is_explained
 ask entry create --parent-id spiffe://example.org/nodes --spiffe-id spiffe://example.org/files \
@@ -25,7 +25,7 @@ answers has_socket
 # Another service account has to wait, because it may still get an entry. A key that can never pass is denied.
 start_pod stranger stranger ECDSAP256
 start_pod denied files ED25519
-answers is_told stranger 'no registration entry is for this pod'
+answers is_told stranger 'no registration entry matches this pod'
 is_denied() { [ "$(request_of denied 'status.conditions[0].reason')" = UnsupportedKeyType ]; }
 answers is_denied
 conditions=$(request_of stranger status.conditions)

@@ -31,4 +31,4 @@ token=$(cat "/var/lib/kubelet/pods/$(agent uid)/volumes/kubernetes.io~projected/
 kubectl -n mintmark delete pod "$(agent name)"
 # Kubernetes itself accepts it for ten seconds more.
 sleep 11
-refused 'the token is not accepted' "$token"
+refused 'the token was rejected' "$token"
