@@ -27,7 +27,7 @@ pub enum DurationTextError {
     #[error("a duration needs a unit (d, h, m, s or ms), like {0}s")]
     UnitMissing(String),
     /// The string has something other than numbers and units, or its units are out of order.
-    #[error("{0:?} is not a duration: write it like 90s, 1h30m or 250ms")]
+    #[error("{0:?} is not a duration: expected a value such as 90s, 1h30m or 250ms")]
     Malformed(String),
     /// More than 2⁶⁴ milliseconds.
     #[error("the duration {0} is too long")]

@@ -42,13 +42,13 @@ pub enum JwsAlgorithm {
 #[non_exhaustive]
 pub enum JwsError {
     /// The key type does not match the algorithm.
-    #[error("key is not of the kind that {} needs", .algorithm.name())]
+    #[error("wrong key type for {}", .algorithm.name())]
     KeyMismatch {
         /// The requested algorithm.
         algorithm: JwsAlgorithm,
     },
     /// The signature does not verify.
-    #[error("signature does not verify")]
+    #[error("invalid signature")]
     InvalidSignature,
 }
 
@@ -151,11 +151,11 @@ impl JwsAlgorithm {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CompactJwsError {
-    #[error("not three base64url parts joined by dots")]
+    #[error("expected three base64url parts separated by dots")]
     NotThreeParts,
-    #[error("{part} is not base64url without padding")]
+    #[error("{part} is not unpadded base64url")]
     Encoding { part: &'static str },
-    #[error("{part} is not a JSON object without duplicate names")]
+    #[error("{part} is not a JSON object, or has duplicate members")]
     Json {
         part: &'static str,
         #[source]

@@ -17,7 +17,7 @@ pub fn parse_bundle(
         let read = Bundle::from_document(trust_domain, text.as_bytes());
         let (bundle, skipped) = read.map_err(|error| error.to_string())?;
         return match (bundle.is_empty(), skipped.first()) {
-            (true, Some(key)) => Err(format!("no key in it can be used: {}", key.reason)),
+            (true, Some(key)) => Err(format!("it has no usable keys: {}", key.reason)),
             (true, None) => Err("it has no keys".to_owned()),
             _ => Ok((bundle, skipped)),
         };

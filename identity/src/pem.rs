@@ -45,7 +45,7 @@ pub enum PemError {
     #[error(transparent)]
     Text(#[from] TextError),
     /// A block is malformed.
-    #[error("the PEM block that begins in line {line} {problem}")]
+    #[error("the PEM block starting at line {line} {problem}")]
     MalformedBlock {
         /// The 1-based line on which the block starts.
         line: usize,
@@ -107,9 +107,9 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         let end = format!("{DASHES}END {label}{DASHES}");
         let (body, after) = body
             .split_once(end.as_str())
-            .ok_or_else(|| damaged("has no end"))?;
+            .ok_or_else(|| damaged("has no END line"))?;
         if body.contains(DASHES) {
-            return Err(damaged("has no end"));
+            return Err(damaged("has no END line"));
         }
         rest = after;
         let is_trusted = label == "TRUSTED CERTIFICATE";
@@ -118,7 +118,7 @@ pub fn parse_certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, P
         }
         let der = LENIENT_BASE64
             .decode(bare(body).as_bytes())
-            .map_err(|_| damaged("is not base64"))?;
+            .map_err(|_| damaged("is not valid base64"))?;
         // OpenSSL appends its trust settings to the certificate.
         let der = match first_element(&der).filter(|_| is_trusted) {
             Some(first) => first.to_vec(),

@@ -33,25 +33,25 @@ pub struct StatementSignatures {
 #[non_exhaustive]
 pub enum StatementError {
     /// The certificate of the trust-domain key cannot be read.
-    #[error("certificate of the trust-domain key cannot be read")]
+    #[error("cannot parse the certificate of the trust-domain key")]
     Certificate(#[from] CaCertificateError),
     /// The certificate has no ML-DSA-65 key.
-    #[error("trust-domain key lacks its ML-DSA-65 half")]
+    #[error("trust-domain key has no ML-DSA-65 component")]
     NotHybrid,
     /// The key is not the pinned one.
-    #[error("trust-domain key {} is not the pinned one", hex::encode(.found))]
+    #[error("trust-domain key {} does not match the pin", hex::encode(.found))]
     KeyPinMismatch {
         /// The pin of the presented key.
         found: TrustDomainKeyPin,
     },
     /// The P-256 signature does not verify.
-    #[error("statement's native signature does not verify")]
+    #[error("statement has an invalid native signature")]
     InvalidNativeSignature,
     /// The ML-DSA-65 signature does not verify.
-    #[error("statement's alternative signature does not verify")]
+    #[error("statement has an invalid alternative signature")]
     InvalidAlternativeSignature,
     /// The key could not sign.
-    #[error("statement cannot be signed")]
+    #[error("failed to sign the statement")]
     Sign(#[source] KeyError),
 }
 

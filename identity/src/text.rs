@@ -8,7 +8,9 @@ use std::borrow::Cow;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// The input is not valid UTF-8, for example because it has an accented letter in a legacy Windows encoding.
-    #[error("line {line} has the byte 0x{byte:02x}, which is not UTF-8: save the file as UTF-8")]
+    #[error(
+        "line {line} contains the byte 0x{byte:02x}, which is not UTF-8: save the file as UTF-8"
+    )]
     NotUtf8 {
         /// The 1-based line number.
         line: usize,
@@ -16,13 +18,15 @@ pub enum TextError {
         byte: u8,
     },
     /// The input has a NUL byte, typically because UTF-16 was appended to a UTF-8 file.
-    #[error("line {line} has a zero byte, as if a part of the file were UTF-16: save it as UTF-8")]
+    #[error(
+        "line {line} contains a zero byte, so part of the file may be UTF-16: save it as UTF-8"
+    )]
     NulByte {
         /// The 1-based line number.
         line: usize,
     },
     /// The input starts as UTF-16, but is not valid UTF-16 throughout.
-    #[error("the file begins like UTF-16 and is damaged: save it as UTF-8")]
+    #[error("the file appears to be malformed UTF-16: save it as UTF-8")]
     MalformedUtf16,
 }
 

@@ -160,7 +160,7 @@ impl From<ClusterAuthoritiesPolicy> for PeerVerification {
 
 /// An error building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
-#[error("the TLS library refused the configuration")]
+#[error("invalid TLS configuration")]
 pub struct TlsConfigError(#[from] rustls::Error);
 
 /// Builds a server configuration that presents an SVID and requests one from the client.

@@ -39,16 +39,16 @@ const RSA_PSS_LONGEST_SALT: RsaParameters =
 #[non_exhaustive]
 pub enum PossessionError {
     /// The peer's message is malformed.
-    #[error("the message is not one of x509pop")]
+    #[error("invalid x509pop message")]
     Malformed,
     /// The key type is unsupported.
-    #[error("the certificate's key is neither ECDSA on P-256, P-384 or P-521 nor RSA")]
+    #[error("unsupported certificate key: expected ECDSA (P-256, P-384 or P-521) or RSA")]
     UnsupportedKeyType,
     /// The signature does not match the key and the nonces.
     #[error("the signature does not match the certificate's key")]
     SignatureMismatch,
     /// The key cannot sign.
-    #[error("the key cannot sign")]
+    #[error("failed to sign with the key")]
     SigningFailed,
 }
 

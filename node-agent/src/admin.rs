@@ -182,7 +182,7 @@ impl AgentAdminService {
                 let described = described.ok_or_else(|| {
                     let PodKey { namespace, name } = &container.pod;
                     let text = format!(
-                        "the kubelet of this node does not list the pod {namespace}/{name}, or does not answer"
+                        "the kubelet on this node does not list the pod {namespace}/{name}, or is not responding"
                     );
                     grpc_status::status_with_code(Code::NotFound, code::CALLER_NOT_ATTESTED, &text)
                 })?;
@@ -256,7 +256,7 @@ impl AgentAdmin for AgentAdminService {
         let state = self.local_api.cache.current();
         let target = request.into_inner().target;
         let target = target
-            .ok_or_else(|| grpc_status::malformed("name a pid, a uid, a pod or a SPIFFE ID"))?;
+            .ok_or_else(|| grpc_status::malformed("specify a PID, a UID, a pod or a SPIFFE ID"))?;
         let explained = self.explain_target(&state, target).await?;
         Ok(Response::new(ExplainResponse {
             agent_id: self.agent_id(),

@@ -61,8 +61,8 @@ pub enum FatalAgentError {
     Banned { agent_id: String },
     /// The agent was evicted, and its join token cannot be reused.
     #[error(
-        "{}: the trust domain has evicted the agent {agent_id}; to attest again, it needs a new join token. On a cloud VM, \
-         restart it to see the command that readmits it",
+        "{}: the trust domain has evicted the agent {agent_id}; it needs a new join token to attest again. On a \
+         cloud VM, restart the agent to see the command that readmits it",
         code::AGENT_EVICTED
     )]
     Evicted { agent_id: String },
@@ -76,11 +76,11 @@ pub enum FatalAgentError {
         reason: String,
     },
     #[error(
-        "{}: the agent has no identity and nothing to attest with",
+        "{}: the agent has no identity and no attestation credentials",
         code::NOTHING_TO_ATTEST_WITH
     )]
     NothingToAttestWith,
-    #[error("{}: the agent's identity cannot be saved", code::DISK)]
+    #[error("{}: cannot save the agent's identity", code::DISK)]
     Store(#[from] IdentityStoreError),
 }
 
@@ -356,7 +356,7 @@ impl AgentSvidManager {
         if let Err(error) = &kept {
             tracing::error!(
                 code = %code::DISK, error = error_text::describe_with_causes(error),
-                "the agent's new SVID cannot be saved yet; it is used, and saved later"
+                "failed to save the new agent SVID; using it now and saving it later"
             );
         }
         kept.is_ok()
@@ -371,7 +371,7 @@ impl AgentSvidManager {
         let validity = identity.svid.validity();
         tracing::info!(
             agent_id = %identity.svid.spiffe_id(), serial = identity.svid.serial(),
-            not_after = %validity.not_after, "the agent has a new SVID"
+            not_after = %validity.not_after, "received a new agent SVID"
         );
         self.present(identity);
     }

@@ -41,27 +41,27 @@ pub use self::process::run_with_config_file;
 /// A failure to start the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("{}: {} cannot be used", code::DISK, path.display())]
+    #[error("{}: cannot use {}", code::DISK, path.display())]
     Disk {
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    #[error("{}: another agent uses {}", code::DATA_DIR_FOREIGN, path.display())]
+    #[error("{}: another agent is using {}", code::DATA_DIR_FOREIGN, path.display())]
     DataDirInUse { path: PathBuf },
     #[error(
         "{}: the data directory belongs to another trust domain",
         code::DATA_DIR_FOREIGN
     )]
     TrustDomainMismatch(#[source] IdentityStoreError),
-    #[error("{}: the agent's identity cannot be read", code::DISK)]
+    #[error("{}: cannot read the agent's identity", code::DISK)]
     Identity(#[source] IdentityStoreError),
     /// There is no way to verify servers.
-    #[error("no server can be trusted")]
+    #[error("cannot establish trust in the servers")]
     Trust(#[from] TrustError),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("TLS cannot be set up")]
+    #[error("failed to set up TLS")]
     Tls(#[from] TlsConfigError),
 }
 
@@ -87,13 +87,13 @@ pub enum RunError {
     /// The logging configuration is invalid.
     #[error("{code}: {0}", code = code::CONFIG_INVALID)]
     Log(LoggingError),
-    #[error("the agent did not start")]
+    #[error("the agent failed to start")]
     Start(#[from] StartError),
     /// Operator action is required.
-    #[error("the agent cannot go on")]
+    #[error("the agent cannot continue")]
     Agent(#[from] FatalAgentError),
     /// A critical task failed.
-    #[error("the task {task} of the agent failed: {message}")]
+    #[error("agent task {task} failed: {message}")]
     Task { task: String, message: String },
 }
 
@@ -251,11 +251,11 @@ impl RunningAgent {
     pub async fn stop(self) {
         self.drain.start(self.grace);
         if !self.drain.wait_until_finished().await {
-            tracing::warn!("some requests did not end in time");
+            tracing::warn!("timed out waiting for requests to finish");
         }
         let aborted = self.tasks.shutdown(Duration::from_secs(5)).await;
         if !aborted.is_empty() {
-            tracing::warn!(?aborted, "tasks had to be aborted");
+            tracing::warn!(?aborted, "aborted the remaining tasks");
         }
     }
 }
@@ -364,7 +364,7 @@ where
     };
     if let Err(error) = &ended {
         let error: &dyn std::error::Error = error;
-        tracing::error!(error, "the agent ends");
+        tracing::error!(error, "the agent is exiting");
     }
     let own = agent.drain.clone();
     own.run_within_outer_drain(drain, agent.stop()).await;

@@ -56,7 +56,7 @@ pub trait NodeAttestor: Send + Sync + std::fmt::Debug {
         _key_sha256: &[u8; 32],
     ) -> Result<SecretBytes, NoEvidence> {
         let method = self.method();
-        Err(NoEvidence(format!("{method} answers no challenges")))
+        Err(NoEvidence(format!("{method} does not support challenges")))
     }
 
     /// Returns true if the node can re-attest with this method at any time.
@@ -111,7 +111,8 @@ pub async fn attest(
         match answers.message().await?.and_then(|answer| answer.step) {
             Some(attest_agent_response::Step::Result(result)) => {
                 let svid = result.svid;
-                let svid = svid.ok_or_else(|| Status::data_loss("the answer has no SVID"))?;
+                let svid =
+                    svid.ok_or_else(|| Status::data_loss("the response contains no SVID"))?;
                 return Ok(svid.cert_chain);
             }
             Some(attest_agent_response::Step::Challenge(challenge)) => {
@@ -120,7 +121,7 @@ pub async fn attest(
             }
             None => {
                 return Err(Status::unavailable(
-                    "the server ended the attestation without an answer",
+                    "the server closed the attestation stream without a response",
                 ));
             }
         }
@@ -131,7 +132,7 @@ fn say(requests: &mpsc::Sender<AttestAgentRequest>, step: Step) -> Result<(), St
     let request = AttestAgentRequest { step: Some(step) };
     requests
         .try_send(request)
-        .map_err(|_| Status::unavailable("the server does not take what it asked for"))
+        .map_err(|_| Status::unavailable("failed to send the attestation request to the server"))
 }
 
 #[cfg(test)]

@@ -105,12 +105,12 @@ impl BrokerApi {
         let workload = reference.map_or_else(|_| String::new(), ToString::to_string);
         match outcome {
             Ok(identities) => {
-                tracing::info!(%broker, method, workload, ?identities, "a broker's request is allowed");
+                tracing::info!(%broker, method, workload, ?identities, "broker request allowed");
             }
             Err(status) => {
                 self.local_api.metrics.broker_requests_refused.inc();
                 let reason = status.message();
-                tracing::warn!(%broker, method, workload, reason, "a broker's request is refused");
+                tracing::warn!(%broker, method, workload, reason, "broker request denied");
             }
         }
     }
@@ -179,7 +179,7 @@ impl BrokerApi {
             loop {
                 let next = tokio::select! {
                     biased;
-                    () = &mut ended => Err(grpc_status::workload_not_found("it has ended")),
+                    () = &mut ended => Err(grpc_status::workload_not_found("it has exited")),
                     message = messages.next() => message.transpose(),
                 };
                 let Some(message) = next? else { break };

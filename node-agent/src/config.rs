@@ -32,7 +32,7 @@ use self::{
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The file is unreadable or malformed.
-    #[error("{}: the configuration cannot be read", crate::code::CONFIG_INVALID)]
+    #[error("{}: cannot read the configuration", crate::code::CONFIG_INVALID)]
     File(#[from] ConfigError),
     /// The file contains invalid values.
     #[error(transparent)]

@@ -86,7 +86,7 @@ impl CsiDriver {
         volume.ok_or_else(|| {
             let folder = self.options.kubelet_dir.display();
             grpc_status::malformed(&format!(
-                "{target} is no volume of a pod below {folder}: set csi.kubelet_dir to the kubelet's --root-dir"
+                "{target} is not a pod volume under {folder}: set csi.kubelet_dir to the kubelet's --root-dir"
             ))
         })
     }
@@ -108,21 +108,21 @@ impl Node for CsiDriver {
         let volume = self.volume(&request.target_path)?;
         let told = |key: &str| request.volume_context.get(key).map(String::as_str);
         if told(IS_EPHEMERAL) != Some("true") {
-            let text = "write the volume into the pod, below `csi`: there are no persistent ones";
+            let text = "persistent volumes are not supported: declare the volume inline in the pod, under `csi`";
             return Err(grpc_status::malformed(text));
         }
         // Otherwise the pod could replace its socket with another one, or the directory with a symbolic link.
         if !request.readonly {
-            let text = "write `readOnly: true` below `csi` in the pod's volume";
+            let text = "set `readOnly: true` under `csi` in the pod's volume";
             return Err(grpc_status::malformed(text));
         }
         if told(POD_UID) != Some(volume.pod_uid()) {
-            let text = "the volume is not in the folder of its pod: set podInfoOnMount in the CSIDriver object";
+            let text = "the volume is not in its pod's directory: set podInfoOnMount in the CSIDriver object";
             return Err(grpc_status::malformed(text));
         }
         let opened = self.sockets.publish(&volume).await;
-        opened.map_err(|error| failed("make a socket for the pod", &error))?;
-        tracing::debug!(pod = volume.pod_uid(), "the pod has a socket");
+        opened.map_err(|error| failed("create a socket for the pod", &error))?;
+        tracing::debug!(pod = volume.pod_uid(), "created a socket for the pod");
         Ok(Response::new(NodePublishVolumeResponse {}))
     }
 
@@ -201,9 +201,9 @@ impl Registration for CsiDriver {
         } = request.into_inner();
         let driver = &self.options.driver;
         if plugin_registered {
-            tracing::info!(driver, "the kubelet mounts volumes of this driver");
+            tracing::info!(driver, "registered the CSI driver with the kubelet");
         } else {
-            tracing::error!(driver, error, "the kubelet refuses this driver");
+            tracing::error!(driver, error, "the kubelet rejected the CSI driver");
         }
         Ok(Response::new(RegistrationStatusResponse {}))
     }

@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA25
 use zeroize::Zeroizing;
 
 #[derive(Debug, thiserror::Error)]
-#[error("a key or its certificate signing request cannot be made")]
+#[error("failed to generate a key or its certificate signing request")]
 pub struct CsrError(#[from] rcgen::Error);
 
 /// A key and a request signed with it.

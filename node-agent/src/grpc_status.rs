@@ -153,7 +153,7 @@ pub fn reference_invalid(text: &str) -> Status {
 /// The workload that a broker references does not exist or has exited.
 #[must_use]
 pub fn workload_not_found(text: &str) -> Status {
-    let text = format!("the workload is not found: {text}");
+    let text = format!("workload not found: {text}");
     let code = code::WORKLOAD_NOT_FOUND;
     about_workload(Code::NotFound, code, "WORKLOAD_NOT_FOUND", &text)
 }
@@ -162,7 +162,7 @@ pub fn workload_not_found(text: &str) -> Status {
 #[must_use]
 pub fn workload_not_entitled() -> Status {
     let text =
-        "no identity issued: no registration entry that this broker may use matches the workload";
+        "no identity issued: the workload matches no registration entry that this broker may use";
     let code = code::NO_IDENTITY_ISSUED;
     about_workload(Code::PermissionDenied, code, "WORKLOAD_NOT_ENTITLED", text)
 }
@@ -177,7 +177,7 @@ pub fn broker_not_allowed(text: &str) -> Status {
 #[must_use]
 pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
     let wait = wait.as_secs_f64();
-    let text = format!("{broker} asks too often; wait {wait:.1} s");
+    let text = format!("rate limit exceeded for {broker}; wait {wait:.1} s");
     let code = code::TOO_MANY_BROKER_REQUESTS;
     status_with_code(Code::ResourceExhausted, code, &text)
 }
@@ -187,7 +187,7 @@ pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
 pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
     let programs = programs.join(" or ");
     let message = format!(
-        "no identity issued ({}: {person} does not let {programs} act for them at this service)",
+        "no identity issued ({}: {person} has not authorized {programs} to act on their behalf at this service)",
         code::NO_IDENTITY_ISSUED
     );
     with_details(Code::PermissionDenied, code::NO_IDENTITY_ISSUED, message)
@@ -226,14 +226,14 @@ pub fn not_supported(feature: &str) -> Status {
     status_with_code(
         Code::Unimplemented,
         code::NOT_SUPPORTED,
-        &format!("{feature} is not offered"),
+        &format!("{feature} is not supported"),
     )
 }
 
 /// The SVID has not been issued yet.
 #[must_use]
 pub fn svid_not_ready(problem: &str) -> Status {
-    let text = format!("the SVID is not issued yet: {problem}");
+    let text = format!("the SVID has not been issued yet: {problem}");
     status_with_code(Code::Unavailable, code::SVID_NOT_ISSUED, &text)
 }
 

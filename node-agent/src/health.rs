@@ -103,10 +103,7 @@ impl HealthMonitor {
         if causes.iter().eq(self.causes.keys()) {
             return;
         }
-        tracing::info!(
-            ?causes,
-            "what keeps this agent from being ready has changed"
-        );
+        tracing::info!(?causes, "the agent's readiness problems changed");
         self.causes.retain(|cause, _| causes.contains(cause));
         for cause in causes {
             let closed = self.causes.entry(cause);

@@ -68,7 +68,7 @@ impl IssueError {
         let wait = wait.as_secs_f64();
         Self {
             code: Code::ResourceExhausted,
-            message: format!("{caller} asks for new tokens too often; wait {wait:.1} s"),
+            message: format!("token rate limit exceeded for {caller}; wait {wait:.1} s"),
         }
     }
 
@@ -76,7 +76,7 @@ impl IssueError {
     pub fn from_server(code: Code, message: &str) -> Self {
         Self {
             code,
-            message: format!("the server answered {code:?}: {message}"),
+            message: format!("the server returned {code:?}: {message}"),
         }
     }
 
@@ -84,8 +84,8 @@ impl IssueError {
     #[must_use]
     pub fn from_status(status: &tonic::Status, request: RequestId) -> Self {
         if mintmark_runtime::grpc::status::is_server_without_certificate(status) {
-            let message = "no server is ready: the last one tried has no certificate yet, as after a restart without a \
-                           quorum; run `mintmark doctor` on a server";
+            let message = "no server is ready: the last one tried has no certificate yet, which happens after a \
+                 restart without a quorum; run `mintmark doctor` on a server";
             return Self {
                 code: Code::Unavailable,
                 message: message.to_owned(),
@@ -106,7 +106,7 @@ impl IssueError {
     pub fn no_answer() -> Self {
         Self {
             code: Code::Unavailable,
-            message: "no server answered in time".to_owned(),
+            message: "no server responded in time".to_owned(),
         }
     }
 

@@ -240,8 +240,8 @@ impl LocalApiState {
         {
             tracing::info!(
                 code = %code::NO_IDENTITY_ISSUED, pid = peer.pid, uid = peer.uid,
-                "no registration entry matches a process that asks for its identity: `mintmark explain --pid PID`, run \
-                 as root, shows why"
+                "no registration entry matches the calling process: run `mintmark explain --pid PID` as root to \
+                 see why"
             );
         }
     }

@@ -46,7 +46,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The reason that SVIDs from an earlier epoch cannot be checked.
-const LOG_RESTORED_REASON: &str = "the log is another one since a restore";
+const LOG_RESTORED_REASON: &str = "the audit log was replaced by a restore";
 
 /// An SVID to check.
 #[derive(Clone, Debug)]
@@ -128,10 +128,10 @@ impl AuditLogCheckQueue {
     /// never reports an older epoch than the agent has seen.
     fn note_svid(&self, begun: &AtomicBool, hash: [u8; 32], leaf: Option<LeafPosition>) {
         let Some(leaf) = leaf.filter(|leaf| leaf.epoch >= FIRST_EPOCH) else {
-            return self.report(None, "the server did not say where it is");
+            return self.report(None, "the server did not report its position in the log");
         };
         if leaf.epoch < self.epoch() {
-            let problem = "the server says that it is in the log from before a restore";
+            let problem = "the server reported a position in the log from before a restore";
             return self.report(Some(leaf), problem);
         }
         let is_due = !begun.load(Relaxed) || draw_u64(&*self.entropy).is_multiple_of(SAMPLE_ONE_IN);
@@ -233,7 +233,7 @@ impl AuditLogChecker {
             CheckResult::Unknown(problem) => {
                 tracing::debug!(
                     problem,
-                    "no server can say whether an SVID is in the audit log"
+                    "no server can confirm that an SVID is in the audit log"
                 );
             }
         }
@@ -241,7 +241,7 @@ impl AuditLogChecker {
 
     /// Queries servers until one proves inclusion, starting with those least likely to have issued the SVID.
     async fn ask_all(&self, expected: &ExpectedLeaf) -> CheckResult {
-        let mut said = CheckResult::Unknown("there is no server".to_owned());
+        let mut said = CheckResult::Unknown("no server is available".to_owned());
         for server in self.servers.addresses_in_order().iter().rev() {
             said = said.or(self.ask(server, expected).await);
             if matches!(said, CheckResult::Proved) {
@@ -357,7 +357,7 @@ fn check(proof: &str, key: &str, expected: &ExpectedLeaf) -> Result<(), String> 
     let key = NoteVerifier::parse(key).map_err(|error| error.to_string())?;
     let proof: OfflineProof = proof.parse().map_err(|error| format!("{error}"))?;
     if proof.index != expected.leaf.leaf_index {
-        return Err(format!("the proof is about leaf {}", proof.index));
+        return Err(format!("the proof is for leaf {}", proof.index));
     }
     let verified = proof.verify(&leaf_hash(&proof.extra), &key);
     verified.map_err(|error| describe_with_causes(&error).to_string())?;
@@ -366,7 +366,7 @@ fn check(proof: &str, key: &str, expected: &ExpectedLeaf) -> Result<(), String> 
     if issued.is_some_and(|issued| issued.svid_hash == expected.hash) {
         return Ok(());
     }
-    Err(format!("leaf {} is about something else", proof.index))
+    Err(format!("leaf {} does not record this SVID", proof.index))
 }
 
 #[cfg(test)]

@@ -66,15 +66,15 @@ impl Metrics {
         for (name, help, gauge) in [
             (
                 "entries",
-                "Entries that this agent may serve",
+                "Entries that this agent is authorized to serve",
                 &self.entries,
             ),
             ("x509_svids", "X.509-SVIDs in the cache", &self.x509_svids),
             ("jwt_svids", "JWT-SVIDs in the cache", &self.jwt_svids),
-            ("streams", "Streams that workloads have open", &self.streams),
+            ("streams", "Open workload streams", &self.streams),
             (
                 "broker_streams",
-                "Streams that brokers have open",
+                "Open broker streams",
                 &self.broker_streams,
             ),
             (
@@ -84,22 +84,22 @@ impl Metrics {
             ),
             (
                 "quorum_answers",
-                "Whether that server hears from a quorum of the servers",
+                "Whether the connected server can reach a quorum",
                 &self.quorum_reachable,
             ),
             (
                 "svid_expiry_timestamp_seconds",
-                "When the agent's own SVID ends",
+                "Expiry time of the agent's own SVID",
                 &self.agent_svid_expiry,
             ),
             (
                 "next_workload_svid_expiry_timestamp_seconds",
-                "When the next workload SVID ends",
+                "Earliest expiry time of the workload SVIDs",
                 &self.next_svid_expiry,
             ),
             (
                 "last_update_timestamp_seconds",
-                "When the last update came",
+                "Time of the last update received",
                 &self.last_update,
             ),
         ] {
@@ -117,17 +117,17 @@ impl Metrics {
             ),
             (
                 "issued",
-                "Old: use mintmark_agent_svids_issued_total",
+                "Deprecated: use mintmark_agent_svids_issued_total",
                 &self.x509_svids_issued,
             ),
             (
                 "issue_failures",
-                "Old: use mintmark_agent_svids_refused_total",
+                "Deprecated: use mintmark_agent_svids_refused_total",
                 &self.issue_failures,
             ),
             (
                 "attestations_failed",
-                "Callers not attested",
+                "Callers that failed attestation",
                 &self.attestations_failed,
             ),
             (
@@ -137,40 +137,32 @@ impl Metrics {
             ),
             (
                 "broker_requests",
-                "Requests of brokers for identities of workloads",
+                "Broker requests for workload identities",
                 &self.broker_requests,
             ),
             (
                 "broker_requests_refused",
-                "Requests refused on the brokers' socket",
+                "Requests rejected on the broker socket",
                 &self.broker_requests_refused,
             ),
-            (
-                "updates_refused",
-                "Updates that were refused",
-                &self.updates_refused,
-            ),
-            (
-                "failovers",
-                "Times the agent turned to another server",
-                &self.failovers,
-            ),
+            ("updates_refused", "Rejected updates", &self.updates_refused),
+            ("failovers", "Failovers to another server", &self.failovers),
             (
                 "asked_too",
-                "Times a server was asked because another had not answered yet",
+                "Hedged requests sent because another server had not responded yet",
                 &self.hedged_calls,
             ),
             (
                 "svids_in_log",
-                "SVIDs that were looked up in the audit log, and are there",
+                "SVIDs verified to be in the audit log",
                 &self.svids_found_in_audit_log,
             ),
             (
                 "svids_outside_log",
-                "SVIDs that servers issued to this agent outside the audit log",
+                "SVIDs issued to this agent that are missing from the audit log",
                 &self.svids_missing_from_audit_log,
             ),
-            ("sds_nacks", "Secrets that Envoy refused", &self.sds_nacks),
+            ("sds_nacks", "Secrets rejected by Envoy", &self.sds_nacks),
         ] {
             agent.register(name, help, counter.clone());
         }

@@ -163,7 +163,7 @@ impl PinnedTrustDomainKey {
         let Some(pin) = self.pin() else {
             return Err(match trust.expired_at(self.host.clock.now()) {
                 Some(until) => StatementError::TrustBundleExpired { until },
-                None => StatementError::refused("no pin of the trust-domain key is known"),
+                None => StatementError::refused("the trust-domain key is not pinned"),
             });
         };
         let mut replaced = trust.watch_bundle_changes();
@@ -173,7 +173,7 @@ impl PinnedTrustDomainKey {
             let statement = asked.await?;
             if trust.update(Arc::clone(&statement.trust)) == BundleUpdateOutcome::Older {
                 return Err(StatementError::refused(
-                    "it is older than what this agent has heard meanwhile",
+                    "it is older than the state that this agent has since received",
                 ));
             }
             self.remember(&statement).await;
@@ -187,11 +187,11 @@ impl PinnedTrustDomainKey {
                 *by_other_key.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             }
             if matches!(error, StatementError::BundleUnchanged) {
-                tracing::info!(%server, "its statement says nothing new");
+                tracing::info!(%server, "the server's statement does not change the bundle");
                 return CallFailure::NeedsConfirmation;
             }
             let error = error_text::describe_with_causes(error);
-            tracing::warn!(%server, error, "no statement that helps");
+            tracing::warn!(%server, error, "failed to get a usable statement");
             CallFailure::ServerUnavailable
         };
         let now = self.host.clock.now();
@@ -208,7 +208,7 @@ impl PinnedTrustDomainKey {
                 .unwrap_or_else(PoisonError::into_inner)
                 .unwrap_or(error));
         }
-        tracing::info!("a statement of the trust-domain key gave the bundle");
+        tracing::info!("updated the bundle from a statement signed by the trust-domain key");
         trust.save().await;
         Ok(())
     }
@@ -292,7 +292,7 @@ impl PinnedTrustDomainKey {
                 );
                 self.remember(&statement).await;
             }
-            Err(error) => tracing::warn!(%error, "the trust-domain key is not learned yet"),
+            Err(error) => tracing::warn!(%error, "the trust-domain key has not been learned yet"),
         }
     }
 
@@ -359,7 +359,7 @@ impl PinnedTrustDomainKey {
         );
         let statement = asked.await?;
         if statement.log_vkey.is_empty() {
-            return Err(StatementError::refused("it names no audit log"));
+            return Err(StatementError::refused("it does not identify an audit log"));
         }
         Ok((statement.position.0, statement.log_vkey))
     }
@@ -417,7 +417,7 @@ impl PinnedTrustDomainKey {
             .run(move || disk.write_atomic(&file, &bytes, MODE_PUBLIC))
             .await;
         if let Ok(Err(error)) | Err(error) = kept {
-            tracing::error!(code = %code::DISK, %error, "the pin cannot be saved");
+            tracing::error!(code = %code::DISK, %error, "failed to save the pin");
         }
     }
 }
@@ -432,7 +432,7 @@ fn read(host: &Host, file: &Path) -> StoredPin {
         Err(error) => error.to_string(),
     };
     let path = file.display();
-    tracing::error!(code = %code::DISK, %path, problem, "the trust-domain key is forgotten");
+    tracing::error!(code = %code::DISK, %path, problem, "failed to load the saved trust-domain key pin; ignoring it");
     StoredPin::default()
 }
 

@@ -177,11 +177,11 @@ impl RemoteIssuer {
         audience: &Audience,
         issued_at: Timestamp,
     ) -> Result<IssuedToken, IssueError> {
-        let bad = |what: &str| IssueError::invalid_answer(&format!("the token issued {what}"));
+        let bad = |what: &str| IssueError::invalid_answer(&format!("the issued token {what}"));
         let now = self.host.clock.now();
         let bundles = &self.cache.current().bundles;
         let verified = verify_jwt_svid(&token, audience, bundles, now, LEEWAY)
-            .map_err(|error| bad(&format!("does not verify: {error}")))?;
+            .map_err(|error| bad(&format!("failed verification: {error}")))?;
         let content = UnverifiedJwtSvid::parse(&token).map_err(|_| bad("is malformed"))?;
         let acting = verified.claims.get("act");
         let acting = acting.map(|act| act.get("sub").and_then(|sub| sub.as_str()));
@@ -212,7 +212,9 @@ pub fn issued_chain(item: issue_x509_response::Item) -> Result<IssuedChain, Issu
             chain: svid.chain,
             leaf: svid.leaf,
         }),
-        (0, None) => Err(IssueError::invalid_answer("an issued item holds no SVID")),
+        (0, None) => Err(IssueError::invalid_answer(
+            "an issued item contains no SVID",
+        )),
         (code, _) => Err(IssueError::from_server(Code::from_i32(code), &item.message)),
     }
 }

@@ -280,7 +280,7 @@ impl SvidRotation {
         if !bad.is_empty() {
             tracing::warn!(
                 count = bad.len(),
-                "dropping SVIDs whose authority left the bundle"
+                "dropping SVIDs whose authority was removed from the bundle"
             );
             self.cache.update(|state| {
                 for (id, serial) in &bad {
@@ -318,11 +318,11 @@ impl SvidRotation {
         let made = match made.await {
             Ok(Ok(made)) => made,
             Ok(Err(error)) => {
-                tracing::error!(%error, "keys cannot be made");
+                tracing::error!(%error, "failed to generate keys");
                 return None;
             }
             Err(error) => {
-                tracing::error!(%error, "keys cannot be made");
+                tracing::error!(%error, "failed to generate keys");
                 return None;
             }
         };
@@ -376,14 +376,14 @@ impl SvidRotation {
             })),
             Ok(answers) if answers.len() != count => {
                 let error = IssueError::invalid_answer(
-                    "the answer does not have one item for each request",
+                    "the response does not contain one item per request",
                 );
                 let of = |asked| FailedSvid::of(asked, error.clone());
                 failed.extend(batch.asked.iter().map(of));
             }
             Ok(answers) => {
                 // The check consumes the requests. If it is aborted, they are retried after a delay.
-                let error = IssueError::invalid_answer("the answer cannot be checked");
+                let error = IssueError::invalid_answer("cannot verify the response");
                 let of = |asked| FailedSvid::of(asked, error.clone());
                 let unchecked: Vec<FailedSvid> = batch.asked.iter().map(of).collect();
                 let pairs: Vec<_> = batch.asked.into_iter().zip(answers).collect();
@@ -463,11 +463,11 @@ impl SvidRotation {
                 let held = state.entries.get(&entry_id);
                 let spiffe_id = held.map(|held| held.entry.spiffe_id.to_string());
                 if !same && !state.has_anchor(&svid.anchor_id) {
-                    tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID whose authority left the bundle");
+                    tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID whose authority was removed from the bundle");
                 } else if state.put_svid(svid, arrival_number) {
                     tracing::info!(spiffe_id, %entry_id, serial, "SVID issued");
                 } else {
-                    tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID that came after a denial");
+                    tracing::info!(spiffe_id, %entry_id, serial, "dropping an SVID received after a denial");
                 }
             }
         });
@@ -515,7 +515,7 @@ impl SvidRotation {
             }
         });
         for (problem, count) in problems {
-            tracing::warn!(problem, count, "SVIDs were not issued; trying again later");
+            tracing::warn!(problem, count, "SVIDs were not issued; retrying later");
         }
     }
 

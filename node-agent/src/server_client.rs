@@ -370,7 +370,7 @@ impl ServerClient {
     ) {
         match server_observation {
             ServerObservation::HedgedRequestSent => {
-                tracing::debug!(%server, "asking it too: another is silent");
+                tracing::debug!(%server, "sending a hedged request: another server has not responded");
                 self.metrics.hedged_calls.inc();
             }
             ServerObservation::Answered(took) => {
@@ -383,7 +383,7 @@ impl ServerClient {
             }
             ServerObservation::Failed => self.deprioritize(server),
             ServerObservation::SlowerThanOtherServer => {
-                tracing::debug!(%server, "did not answer in time");
+                tracing::debug!(%server, "did not respond in time");
                 self.deprioritize(server);
                 // The connection may be dead. That of the update stream is left to the keep-alive, or
                 // the next call would open a second one to the same server.
@@ -422,7 +422,7 @@ fn classify_failure(server: &Address, status: &Status) -> CallFailure {
             CallFailure::ServerUnavailable
         }
     } else if agent_denial(status).is_some() {
-        tracing::warn!(%server, reason = reason(), "denied: asking the next server");
+        tracing::warn!(%server, reason = reason(), "denied; trying the next server");
         CallFailure::NeedsConfirmation
     } else {
         CallFailure::RequestRejected

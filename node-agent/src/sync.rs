@@ -137,7 +137,8 @@ fn tell_silence(status: &Status) {
     let status = describe_with_causes(status);
     tracing::warn!(
         code = %code::NO_SERVER, status,
-        "no server answers, and workloads get what is cached: see on a server whether it runs (`mintmark cluster status`)"
+        "no server is reachable; serving cached SVIDs to workloads. Check that the servers are running \
+         (`mintmark cluster status` on a server)"
     );
 }
 
@@ -149,7 +150,8 @@ fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
     tracing::warn!(
         names = now.names.join(" "),
         agents = now.conflicting_agents.join(" "),
-        "another machine joined with the same name, so both serve the entries below it: see `mintmark help MM-1361`"
+        "another node joined with the same name, so both serve the entries with that parent: see `mintmark help \
+         MM-1361`"
     );
 }
 
@@ -251,7 +253,7 @@ impl UpdateStream {
         if let SessionEnd::Failed(status) = &end {
             let is_overloaded = overload_delay(status).is_some();
             let status = describe_with_causes(status);
-            tracing::warn!(server = %address, status, "the stream of updates ended");
+            tracing::warn!(server = %address, status, "the update stream ended");
             if opened_at.elapsed() < STABLE_STREAM_AGE && !is_overloaded {
                 // Otherwise the next attempt would begin with the server that has just failed.
                 self.servers.deprioritize(&address);
@@ -291,7 +293,7 @@ impl UpdateStream {
         connection: Connection,
         stop: &CancellationToken,
     ) -> Option<Box<OpenStream>> {
-        tracing::info!("requesting all entries again, to learn which ones are shared");
+        tracing::info!("requesting all entries again to determine which are shared");
         self.last_resync_at = Some(Instant::now());
         let opening = self.open_from(connection, None);
         let opened = stop.run_until_cancelled(opening).await?;
@@ -337,7 +339,7 @@ impl UpdateStream {
             .fetch_newer_bundle(&self.servers, &self.trust, self.seen())
             .await;
         if let Err(error) = &told {
-            tracing::debug!(%error, "no statement about the bundle");
+            tracing::debug!(%error, "failed to fetch a statement about the bundle");
         }
         told.is_ok()
     }
@@ -362,7 +364,7 @@ impl UpdateStream {
             return false;
         }
         tracing::warn!(
-            "these servers are of a new cluster: forgetting the one that this agent was part of"
+            "the servers belong to a new cluster; discarding the state of the previous cluster"
         );
         self.cache.update(AgentState::forget_cluster);
         true
@@ -459,7 +461,7 @@ impl UpdateStream {
         let opening = client.sync(ReceiverStream::new(messages));
         let incoming = tokio::time::timeout(OPEN_TIMEOUT, opening)
             .await
-            .map_err(|_| Status::deadline_exceeded("the server took too long to answer"))??
+            .map_err(|_| Status::deadline_exceeded("the server did not respond in time"))??
             .into_inner();
         Ok(OpenStream {
             connection,
@@ -634,12 +636,12 @@ impl UpdateStream {
             // The ban may have been lifted since: a restored copy of old data must not take an agent's identity
             // away.
             if at.is_some_and(|at| self.cache.current().position > Some(at)) {
-                let behind = "a server that is behind this agent denies it";
+                let behind = "denied by a server with older state than this agent";
                 return Some(SessionEnd::Failed(Status::unavailable(behind)));
             }
             tracing::error!(
                 ?denial,
-                "the trust domain denies this agent: dropping every SVID"
+                "the trust domain has denied this agent; dropping all SVIDs"
             );
             self.cache.update(|state| state.deny(denial));
             return Some(SessionEnd::Denied);
@@ -796,7 +798,7 @@ fn to_wire(position: ServerPosition) -> pb::Position {
 /// reporting it.
 fn judge(server: &Address, status: &Status) -> CallFailure {
     let reason = describe_with_causes(status);
-    tracing::debug!(%server, reason, "no stream of updates");
+    tracing::debug!(%server, reason, "the update stream is unavailable");
     if agent_denial(status).is_some() {
         CallFailure::NeedsConfirmation
     } else if is_svid_rejected(status) || overload_delay(status).is_some() {

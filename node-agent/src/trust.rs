@@ -45,7 +45,7 @@ const SAVE_RETRY_MAX: Duration = Duration::from_secs(30);
 /// A failure to load the initial trust bundle.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    #[error("{}: the trust bundle {} cannot be read", code::NO_TRUST_ANCHOR, path.display())]
+    #[error("{}: cannot read the trust bundle {}", code::NO_TRUST_ANCHOR, path.display())]
     Read {
         path: PathBuf,
         /// The operating system's error.
@@ -56,7 +56,7 @@ pub enum TrustError {
     Malformed { path: PathBuf, reason: String },
     /// There is neither a bundle nor a pin.
     #[error(
-        "{}: no trust bundle and no pin of the trust-domain key is given",
+        "{}: no trust bundle or trust-domain key pin is configured",
         code::NO_TRUST_ANCHOR
     )]
     NoTrustAnchor,
@@ -118,7 +118,7 @@ impl ServerTrust {
                 None
             }
             Err(error) => {
-                tracing::warn!(%error, "the kept trust bundle is not used");
+                tracing::warn!(%error, "ignoring the saved trust bundle");
                 None
             }
         };
@@ -134,7 +134,7 @@ impl ServerTrust {
         let present = match (kept, configured_bundle_path, given) {
             (Some(kept), _, ConfiguredBundle::AsBefore) => kept,
             (_, Some(path), given) => {
-                tracing::info!("trusting the configured bundle from now on");
+                tracing::info!("switching to the configured trust bundle");
                 noted_later = Some(given);
                 read(disk.as_ref(), path, &trust_domain)?
             }
@@ -164,7 +164,7 @@ impl ServerTrust {
     pub fn update_from_cache(&self, cached: &AgentState) {
         let cached = cached.cluster_authorities.as_ref();
         if let Some(trust) = cached.filter(|trust| self.is_overtaken(trust.bundle())) {
-            tracing::info!("the sealed cache has a later trust bundle than was kept");
+            tracing::info!("the sealed cache has a newer trust bundle than the saved one");
             self.update(Arc::clone(trust));
         }
     }
@@ -258,7 +258,7 @@ impl ServerTrust {
             })
             .await;
         if let Ok(Err(error)) | Err(error) = kept {
-            tracing::error!(code = %code::DISK, %error, "the trust bundle cannot be saved");
+            tracing::error!(code = %code::DISK, %error, "failed to save the trust bundle");
             return false;
         }
         *self.given.lock().unwrap_or_else(PoisonError::into_inner) = None;
@@ -378,14 +378,14 @@ fn read(
             return Err(malformed(format!("it has no X.509 authority{why}")));
         }
         for key in skipped {
-            tracing::warn!(path = %path.display(), ?key, "an authority in the configured bundle is not understood");
+            tracing::warn!(path = %path.display(), ?key, "cannot parse an authority in the configured bundle");
         }
         return Ok(trust);
     }
     let certificates =
         pem::parse_certificates(text.as_bytes()).map_err(|error| malformed(error.to_string()))?;
     if certificates.is_empty() {
-        return Err(malformed("it holds no certificate".to_owned()));
+        return Err(malformed("it contains no certificate".to_owned()));
     }
     let anchors = certificates
         .iter()

@@ -70,7 +70,7 @@ fn judge(
 ) -> Result<VerifiedChain, IssueError> {
     let verified = verified.map_err(|error| {
         bad(&format!(
-            "does not verify: {}",
+            "failed verification: {}",
             error_text::describe_with_causes(&error)
         ))
     })?;
@@ -120,5 +120,5 @@ fn certificates(chain: &[Vec<u8>]) -> Vec<CertificateDer<'_>> {
 }
 
 fn bad(what: &str) -> IssueError {
-    IssueError::invalid_answer(&format!("the SVID issued {what}"))
+    IssueError::invalid_answer(&format!("the issued SVID {what}"))
 }

@@ -132,7 +132,7 @@ impl WorkloadAttestors {
                 return attested;
             }
         }
-        let reason = "the agent's configuration has no section workload.k8s";
+        let reason = "the agent's configuration has no workload.k8s section";
         Err(PodNotAttested::Unavailable(reason.to_owned()))
     }
 
@@ -191,7 +191,7 @@ impl WorkloadAttestors {
         let off = known.filter(|kind| kinds.contains(kind) && !is_on(kind));
         off.map(|kind| UnreadableSelector {
             selector: kind.to_owned(),
-            reason: format!("the agent's configuration has no section workload.{kind}"),
+            reason: format!("the agent's configuration has no workload.{kind} section"),
         })
         .collect()
     }
@@ -208,7 +208,10 @@ impl WorkloadAttestors {
         let attestors = self.attestors.iter();
         let looks = attestors.map(|one| one.describe_container(container));
         let mut described = join_all(looks).await.into_iter().flatten().next()?;
-        described.add_unreadable(unix::SELECTOR_KIND, "only processes have these");
+        described.add_unreadable(
+            unix::SELECTOR_KIND,
+            "these selectors apply only to processes",
+        );
         Some(described)
     }
 

@@ -131,7 +131,7 @@ impl SecretFetcher {
             .try_acquire(&uid.to_string(), 1);
         taken.map_err(|wait| {
             let wait = wait.as_secs_f64();
-            let text = format!("uid {uid} asks for secrets too often; wait {wait:.1} s");
+            let text = format!("secret rate limit exceeded for uid {uid}; wait {wait:.1} s");
             grpc_status::status_with_code(Code::ResourceExhausted, code::TOO_MANY_TOKENS, &text)
         })
     }
@@ -146,13 +146,13 @@ fn secret_refused(name: &str, status: &Status, request: RequestId) -> Status {
     let name: String = name.chars().take(100).collect();
     if is_refused {
         let text = format!(
-            "no secret {name:?} for this workload; `mintmark secret allow` gives it to an entry"
+            "no secret {name:?} for this workload; grant it to an entry with `mintmark secret allow`"
         );
         return grpc_status::status_with_code(Code::PermissionDenied, code::SECRET_UNKNOWN, &text);
     }
     let (grpc, said) = (status.code(), status.message());
     let text = format!(
-        "secret {name:?} cannot be fetched now: the server answered {grpc:?}: {said} (request {request})"
+        "cannot fetch secret {name:?}: the server returned {grpc:?}: {said} (request {request})"
     );
     grpc_status::status_with_code(Code::Unavailable, code::NO_SERVER, &text)
 }

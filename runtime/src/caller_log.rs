@@ -60,7 +60,7 @@ impl CallerLogLimiter {
         }
         let left_out = inner.left_out.swap(0, Ordering::Relaxed);
         if left_out > 0 {
-            tracing::info!(left_out, "more lines about callers were left out");
+            tracing::info!(left_out, "suppressed further log messages about callers");
         }
         true
     }

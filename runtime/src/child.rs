@@ -58,7 +58,7 @@ pub async fn run_with_environment(
         let status = child.wait().await?;
         match status.success() {
             true => Ok(answer),
-            false => Err(io::Error::other(format!("it ended with {status}"))),
+            false => Err(io::Error::other(format!("it failed with {status}"))),
         }
     };
     let answered = tokio::time::timeout(timeout, answered).await;

@@ -88,7 +88,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is not text, or is too large.
-    #[error("{} is not a configuration file: {reason}", path.display())]
+    #[error("invalid configuration file {}: {reason}", path.display())]
     NotText {
         /// The rejected file.
         path: PathBuf,
@@ -148,7 +148,7 @@ impl fmt::Display for KeySuggestion<'_> {
         match self {
             Self(Some(suggestion), _) => write!(f, ", did you mean {suggestion:?}?"),
             Self(None, []) => Ok(()),
-            Self(None, valid_keys) => write!(f, ", the keys here are {}", valid_keys.join(", ")),
+            Self(None, valid_keys) => write!(f, ", expected one of {}", valid_keys.join(", ")),
         }
     }
 }
@@ -189,7 +189,7 @@ pub fn parse_file_content<T: DeserializeOwned>(
         reason,
     };
     if content.len() > FILE_LEN_MAX {
-        return Err(not_text("it is longer than 1 MiB".to_owned()));
+        return Err(not_text("it is larger than 1 MiB".to_owned()));
     }
     let text = text::decode_text(content).map_err(|error| not_text(error.to_string()))?;
     parse(&text, ConfigFormat::from_path(path), path)
@@ -230,7 +230,9 @@ pub fn parse<T: DeserializeOwned>(
     let line = fault.line.and_then(|line| usize::try_from(line).ok());
     let line = line.and_then(|line| text.lines().nth(line.saturating_sub(1)));
     if let Some(what) = line.and_then(text::find_lookalike_character) {
-        fault.message.push_str(&format!("; the line has {what}"));
+        fault
+            .message
+            .push_str(&format!("; the line contains {what}"));
     }
     Err(ConfigError::Invalid {
         location: fault.location(path),

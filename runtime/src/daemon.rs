@@ -46,7 +46,7 @@ pub enum ProcessError {
     #[error(transparent)]
     Logging(#[from] LoggingError),
     /// The signal handlers cannot be installed.
-    #[error("signals cannot be handled")]
+    #[error("failed to install signal handlers")]
     Signals(#[source] io::Error),
 }
 
@@ -104,7 +104,7 @@ impl DaemonProcess {
         let log = init_logging(config.log_format(), config.log_filter(), clock)?;
         log_panics();
         for problem in host.outbound.problems(&*host.disk) {
-            tracing::warn!(problem, "a setting for outbound connections is unusable");
+            tracing::warn!(problem, "invalid setting for outbound connections");
         }
         disable_dumps_and_ptrace();
         raise_open_files_limit();
@@ -156,7 +156,7 @@ impl DaemonProcess {
                 Err(error) => describe_with_causes(&error),
             };
             self.manager.report_reloaded(Some(&problem)).await;
-            tracing::error!(error = problem, "the configuration stays as it was");
+            tracing::error!(error = problem, "keeping the previous configuration");
         }
     }
 

@@ -86,7 +86,7 @@ pub(crate) async fn dial(
     let stream = match tokio::time::timeout(timeout, connecting).await {
         Ok(connected) => connected?,
         Err(_) => {
-            let message = format!("connecting to {target} took too long");
+            let message = format!("timed out connecting to {target}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
     };
@@ -115,7 +115,7 @@ async fn secure(
     limit: Duration,
 ) -> io::Result<TlsClientStream> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|_| {
-        let message = format!("{} cannot be a server name in TLS", address.host());
+        let message = format!("{} is not a valid TLS server name", address.host());
         io::Error::new(io::ErrorKind::InvalidInput, message)
     })?;
     let config = tls::with_default_client_alpn(source(), protocol);

@@ -351,7 +351,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
         if let Ok(Some(mode)) = self.mode_if_exposed(path) {
             let path = path.display();
             tracing::warn!(
-                "{path} has mode {mode:o}, so others may read the secret in it: chmod 600 {path}"
+                "{path} has mode {mode:o}, so other users can read the secret in it: chmod 600 {path}"
             );
         }
     }
@@ -400,7 +400,7 @@ impl dyn Disk + '_ {
         .await;
         receive
             .await
-            .map_err(|_| io::Error::other("blocking work did not finish"))
+            .map_err(|_| io::Error::other("blocking task did not finish"))
     }
 }
 

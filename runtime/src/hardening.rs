@@ -12,7 +12,7 @@ use crate::platform;
 pub fn disable_dumps_and_ptrace() {
     let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| platform::deny_debuggers());
     if let Err(error) = done {
-        tracing::warn!(%error, "the memory of this process can be dumped");
+        tracing::warn!(%error, "failed to disable memory dumps for this process");
     }
 }
 
@@ -41,7 +41,7 @@ pub fn raise_open_files_limit() {
         setrlimit(Resource::RLIMIT_NOFILE, soft, hard)
     });
     if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
+        tracing::warn!(%error, "failed to raise the open-file limit");
     }
 }
 
@@ -73,7 +73,7 @@ pub fn cap_connections_to_fd_limit(max_connections: usize) -> usize {
             limit,
             wanted = max_connections,
             connections = room,
-            "fewer connections than configured fit into the limit of open files: raise it (LimitNOFILE= in systemd)"
+            "the open-file limit allows fewer connections than configured: raise it (LimitNOFILE= in systemd)"
         );
     }
     max_connections.min(room)

@@ -122,10 +122,10 @@ pub struct KubernetesEndpoint {
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
     /// This process is not running in a pod, or the pod has no token.
-    #[error("this process is in no Kubernetes pod that may ask the API: {0}")]
+    #[error("this process is not running in a Kubernetes pod with API access: {0}")]
     NotInCluster(String),
     /// A file is missing or invalid.
-    #[error("{} cannot be used: {problem}", path.display())]
+    #[error("cannot use {}: {problem}", path.display())]
     File {
         /// The file that cannot be used.
         path: PathBuf,
@@ -133,13 +133,13 @@ pub enum KubernetesError {
         problem: String,
     },
     /// The kubeconfig file is invalid.
-    #[error("the kubeconfig file cannot be read")]
+    #[error("cannot read the kubeconfig file")]
     Config(#[from] ConfigError),
     /// The API server did not respond.
-    #[error("the Kubernetes API does not answer")]
+    #[error("the Kubernetes API is not responding")]
     Http(#[from] HttpError),
     /// The API server rejected the request.
-    #[error("the Kubernetes API answers {status}: {message}")]
+    #[error("the Kubernetes API returned {status}: {message}")]
     Status {
         /// The HTTP status of the response.
         status: StatusCode,
@@ -147,7 +147,7 @@ pub enum KubernetesError {
         message: String,
     },
     /// The response is not in the expected format.
-    #[error("the Kubernetes API gives an answer that makes no sense: {0}")]
+    #[error("the Kubernetes API returned an invalid response: {0}")]
     UnexpectedResponse(String),
 }
 
@@ -307,7 +307,7 @@ impl KubernetesClient {
         }
         if let Some(token) = token {
             let mut bearer = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| KubernetesError::NotInCluster("its token is no token".to_owned()))?;
+                .map_err(|_| KubernetesError::NotInCluster("its token is invalid".to_owned()))?;
             bearer.set_sensitive(true);
             request = request.header(header::AUTHORIZATION, bearer);
         }
@@ -470,7 +470,7 @@ fn own_api() -> Result<Address, KubernetesError> {
     );
     let port = port.parse().ok();
     let address = port.and_then(|port| Address::new(&host, port).ok());
-    address.ok_or_else(|| KubernetesError::NotInCluster(format!("{host} is no address")))
+    address.ok_or_else(|| KubernetesError::NotInCluster(format!("{host} is not a valid address")))
 }
 
 fn no_pod(path: &Path, error: &std::io::Error) -> KubernetesError {
@@ -508,7 +508,7 @@ fn certificates(
 fn private_key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, KubernetesError> {
     let text = text::decode_text(content).map_err(|error| unusable(path, error))?;
     PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|_| unusable(path, "it has no private key in PEM"))
+        .map_err(|_| unusable(path, "it has no PEM private key"))
 }
 
 fn encode(object: &impl Serialize) -> Result<Bytes, KubernetesError> {

@@ -353,15 +353,13 @@ impl<'de> serde::Deserialize<'de> for Address {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// No `:port` at the end.
-    #[error("an address needs a port: host:port")]
+    #[error("the address has no port: expected host:port")]
     PortMissing,
     /// The port is not a number from 0 to 65535.
-    #[error("the port of an address is a number from 0 to 65535")]
+    #[error("invalid port: expected a number from 0 to 65535")]
     InvalidPort,
     /// The host is neither a name, an IPv4 address nor an IPv6 address in brackets.
-    #[error(
-        "the host of an address is a name, an IPv4 address or an IPv6 address in square brackets"
-    )]
+    #[error("invalid host: expected a name, an IPv4 address or an IPv6 address in square brackets")]
     InvalidHost,
 }
 

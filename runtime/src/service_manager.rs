@@ -132,7 +132,7 @@ async fn tell(state: &[NotifyState<'_>]) {
     let Some(path) = socket() else { return };
     let told = tokio::time::timeout(NOTIFY_TIMEOUT, send(&path, state)).await;
     if let Err(error) = told.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-        tracing::warn!(%error, "the service manager cannot be told how this daemon is");
+        tracing::warn!(%error, "failed to notify the service manager");
     }
 }
 

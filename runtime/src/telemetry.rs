@@ -34,7 +34,8 @@ pub enum LogFormat {
 pub enum LoggingError {
     /// The filter is malformed or names no level.
     #[error(
-        "{directive:?} is not a log filter: give a level (error, warn, info, debug, trace, off) or target=level, separated by commas"
+        "invalid log filter {directive:?}: expected a level (error, warn, info, debug, trace, off) or \
+         target=level, separated by commas"
     )]
     InvalidFilter {
         /// The invalid directive.

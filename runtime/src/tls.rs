@@ -146,7 +146,7 @@ async fn within<T>(
         Ok(result) => result,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "the TLS handshake took too long",
+            "the TLS handshake timed out",
         )),
     }
 }

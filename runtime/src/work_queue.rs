@@ -54,7 +54,7 @@ pub struct WorkQueueLimits {
 
 /// The work was not started, because it would have waited too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too much work is waiting")]
+#[error("the work queue is full")]
 pub struct Shed;
 
 /// A fair priority queue in front of the CPU. Clones share it.

@@ -16,13 +16,13 @@ use crate::client::jwt::JwtToken;
 #[non_exhaustive]
 pub enum SendError {
     /// The hop is not encrypted. An eavesdropper could impersonate this process until the token expires.
-    #[error("a JWT-SVID must not be sent to another machine without TLS")]
+    #[error("a JWT-SVID must not be sent to a remote host without TLS")]
     Plaintext,
     /// The URI has no scheme or no host.
-    #[error("the request has no scheme and host, so the token might not stay secret")]
+    #[error("the request URI has no scheme and host, so the token could be exposed")]
     Unknown,
     /// The token contains characters that are invalid in a header.
-    #[error("the token is not a header value")]
+    #[error("the token is not a valid header value")]
     Token,
 }
 

@@ -40,18 +40,16 @@ pub enum EndpointError {
     #[error("{ENDPOINT_VARIABLE} is not valid UTF-8")]
     NotUnicode,
     /// The address ends in a carriage return, typically because a shell read it from a file with Windows line endings.
-    #[error(
-        "the address ends with a carriage return: the file that it comes from has Windows line ends"
-    )]
+    #[error("the address ends with a carriage return: its source file has Windows line endings")]
     LineEnd,
     /// The scheme is neither `unix` nor `tcp`.
     #[error("the address must start with `unix:` or `tcp:`")]
     Scheme,
     /// A `unix` address has a host, user or port.
-    #[error("a unix address has no host: write unix:///path")]
+    #[error("a unix address must not have a host: use unix:///path")]
     UnixAuthority,
     /// A `unix` address has no absolute path.
-    #[error("a unix address is an absolute path: write unix:///path")]
+    #[error("a unix address must be an absolute path: use unix:///path")]
     UnixPath,
     /// The path does not fit into a socket address.
     #[error("the socket path has {0} bytes, more than the {SOCKET_PATH_MAX} that Linux allows")]
@@ -61,8 +59,8 @@ pub enum EndpointError {
     Extra,
     /// No Broker API address was given and its environment variable is not set.
     #[error(
-        "no Broker API address was given and {BROKER_VARIABLE} is not set; set it to the agent's socket for brokers, such \
-         as unix:///run/mintmark/agent/broker/broker.sock"
+        "no Broker API address was given and {BROKER_VARIABLE} is not set; set it to the agent's broker socket, \
+         such as unix:///run/mintmark/agent/broker/broker.sock"
     )]
     BrokerMissing,
     /// The Broker API's environment variable is not valid UTF-8.
@@ -70,16 +68,16 @@ pub enum EndpointError {
     BrokerNotUnicode,
     /// A Broker API's `tcp` address is not a host and a port.
     #[error(
-        "a tcp address of a Broker API is a host and a port: write tcp://agent.example.org:8443"
+        "a tcp address for the Broker API must be a host and a port, such as tcp://agent.example.org:8443"
     )]
     BrokerTcp,
     /// A process ID would be sent to an agent that may be on another host.
     #[error(
-        "a process ID means nothing on another machine: use the agent's socket, or name the pod"
+        "a process ID cannot be used with a remote agent: use the agent's socket, or reference the pod"
     )]
     OtherMachine,
     /// A `tcp` address is not an IP address and a port.
-    #[error("a tcp address is an IP address and a port: write tcp://127.0.0.1:8000")]
+    #[error("a tcp address must be an IP address and a port, such as tcp://127.0.0.1:8000")]
     Tcp,
 }
 

@@ -21,7 +21,7 @@ use crate::peers::AllowedPeers;
 pub enum ClientError {
     /// Nothing is listening at the address, or this user may not connect. Retry with backoff: the agent may be starting
     /// or restarting.
-    #[error("no agent answers at {endpoint}")]
+    #[error("cannot reach the agent at {endpoint}")]
     NoAgent {
         /// The address that was tried.
         endpoint: String,
@@ -32,7 +32,7 @@ pub enum ClientError {
     /// The address is remote, so private keys would cross the network in plaintext. Do not retry: use the local agent
     /// or a local tunnel. If the network encrypts its traffic, connect with
     /// [`UnencryptedConnector`](crate::connector::UnencryptedConnector).
-    #[error("{endpoint} is on another machine, and private keys would travel unencrypted")]
+    #[error("{endpoint} is a remote address, so private keys would be sent unencrypted")]
     NotLocal {
         /// The rejected address.
         endpoint: String,
@@ -42,25 +42,25 @@ pub enum ClientError {
     NoIdentity(String),
     /// The workload that a [broker](crate::broker) acts for has exited or never existed. Discard its SVIDs and do not
     /// retry, because its process ID may have been reused.
-    #[error("the workload is gone: {0}")]
+    #[error("the workload no longer exists: {0}")]
     NoWorkload(String),
     /// The agent is starting, overloaded or disconnected. Keep cached SVIDs and retry with backoff.
-    #[error("the agent cannot answer now: {0}")]
+    #[error("the agent is unavailable: {0}")]
     Unavailable(String),
     /// The request is invalid, or a token was rejected. Do not retry.
     #[error("the agent refused the request: {0}")]
     Invalid(String),
     /// The agent does not support the call. Do not retry.
-    #[error("the agent does not support this: {0}")]
+    #[error("the agent does not support this operation: {0}")]
     Unsupported(String),
     /// The call timed out on the client.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The call's deadline expired on the agent. Retry.
-    #[error("the agent did not finish in time: {0}")]
+    #[error("the agent timed out: {0}")]
     Late(String),
     /// The response has a missing or invalid field. Discard it and keep cached SVIDs.
-    #[error("the agent's answer is malformed: {field}: {reason}")]
+    #[error("malformed response from the agent: {field}: {reason}")]
     Malformed {
         /// The offending field.
         field: &'static str,
@@ -120,7 +120,7 @@ impl From<tonic::Status> for ClientError {
             tonic::Code::InvalidArgument => Self::Invalid(message),
             tonic::Code::DeadlineExceeded => Self::Late(message),
             tonic::Code::Unimplemented if message.is_empty() => {
-                Self::Unsupported("it does not know the method".to_owned())
+                Self::Unsupported("unknown method".to_owned())
             }
             tonic::Code::Unimplemented => Self::Unsupported(message),
             _ => Self::Other(Box::new(status)),
@@ -133,10 +133,10 @@ impl From<tonic::Status> for ClientError {
 #[non_exhaustive]
 pub enum SourceError {
     /// The agent rejected the request or does not support it. The source has stopped, because retrying would not help.
-    #[error("the agent refuses")]
+    #[error("the agent rejected the request")]
     Refused(#[source] Arc<ClientError>),
     /// The agent did not send a usable first value in time.
-    #[error("the agent sent nothing usable within {waited:?}")]
+    #[error("no usable response from the agent within {waited:?}")]
     NotReady {
         /// How long the source waited.
         waited: Duration,
@@ -207,7 +207,7 @@ impl SourceError {
 #[non_exhaustive]
 pub enum Error {
     /// The agent's address is missing or invalid.
-    #[error("cannot look for the agent")]
+    #[error("cannot locate the agent")]
     Endpoint(#[from] EndpointError),
     /// There is no SVID to present to a peer, and no bundle to verify it with.
     #[error("this process (PID {}) has no usable identity", std::process::id())]
@@ -231,7 +231,7 @@ pub enum Error {
         cause: io::Error,
     },
     /// The server has a valid SVID, but is not one of the allowed peers.
-    #[error("{address} answers as {found}, but must be {expected}")]
+    #[error("{address} authenticated as {found}, but must be {expected}")]
     WrongPeer {
         /// The address, as given by the caller.
         address: String,
@@ -241,7 +241,7 @@ pub enum Error {
         expected: AllowedPeers,
     },
     /// The TLS library rejected the configuration. This does not happen in practice.
-    #[error("cannot use TLS")]
+    #[error("cannot set up TLS")]
     Tls(#[from] TlsConfigError),
 }
 

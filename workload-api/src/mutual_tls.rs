@@ -179,7 +179,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let Some((last, others)) = addresses.split_last() else {
         return Err(io::Error::new(
             io::ErrorKind::NotFound,
-            "the name has no address",
+            "the host name did not resolve to an address",
         ));
     };
     // Reserve one share for the handshake.
@@ -195,7 +195,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
 /// Logs rejected peers, because the errors of libraries that use our configurations do not identify them.
 fn log_refusal(peers: &AllowedPeers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
     let peers = peers.clone();
-    move |id| tracing::warn!(peer = %id, admitted = %peers, "a peer is refused: it has a valid identity that is not admitted")
+    move |id| tracing::warn!(peer = %id, admitted = %peers, "rejected a peer whose identity is valid but not authorized")
 }
 
 #[cfg(test)]

@@ -328,7 +328,7 @@ async fn run<F: UpdateFeed>(
         match pause {
             Some(pause) if is_told => tracing::debug!(%error, ?pause, "the agent's stream ended"),
             Some(_) => {
-                tracing::warn!(%error, "the agent gives nothing now; trying again");
+                tracing::warn!(%error, "the agent returned no update; retrying");
                 is_told = true;
             }
             None => tracing::warn!(%error, "the agent refused the request"),
@@ -361,7 +361,7 @@ async fn follow<F: UpdateFeed>(
                 held.send_if_modified(|held| held.take(value));
             }
             Err(error) if error.is_malformed() => {
-                tracing::warn!(%error, "an update of the agent is discarded");
+                tracing::warn!(%error, "discarding an update from the agent");
                 held.send_modify(|held| held.failed(error));
             }
             Err(error) => return error,

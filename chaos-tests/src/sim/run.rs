@@ -393,7 +393,7 @@ impl<'p> Simulation<'p> {
             // No disk excuses another state than the others'.
             let differs = reason.contains("MM-1012") && !self.faults.has_lost_disk(&name);
             let was_removed = self.dismissed.contains(&name) && reason.contains("MM-1014");
-            if is_lost || was_removed || (is_over && reason.contains("cannot go on")) {
+            if is_lost || was_removed || (is_over && reason.contains("cannot continue")) {
                 self.gone.insert(name);
             } else if (self.faults.may_end_by_itself(&name) && !differs) || is_joining {
                 self.ended.insert(name, at + RESTART_DELAY);

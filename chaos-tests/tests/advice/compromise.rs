@@ -20,8 +20,8 @@ fn the_key_is_replaced_when_all_servers_run_and_the_agents_have_its_pin() {
     first.is_rid_of("compromise");
 
     let advice = first.is_told("pins", "warning");
-    let (_, line) = advice.split_once("write ").unwrap();
-    let (line, _) = line.split_once(" into its configuration").unwrap();
+    let (_, line) = advice.split_once("set ").unwrap();
+    let (line, _) = line.split_once(" in its configuration").unwrap();
     cluster.edit_config("agent", |text| {
         let lines = text.lines().map(|old| {
             let is_it = old.starts_with("trust_domain_key");

@@ -19,7 +19,7 @@ fn a_full_listener_is_reported_and_admits_the_agent_once_its_limit_is_raised() {
     cluster.start("agent-2");
 
     let advice = server.is_told("limits", "warning");
-    assert!(advice.contains("raise the setting"), "{advice}");
+    assert!(advice.contains("raise the reported setting"), "{advice}");
     server.is_told("agents", "warning");
     let log = cluster.log_of("server-1");
     assert!(log.contains("`limits.connections`"), "{log}");

@@ -119,7 +119,7 @@ async fn a_broker_that_has_no_entry_is_found_and_serves_its_workloads_once_it_ha
     let log = cluster.log_of("agent");
     let told = log
         .lines()
-        .filter(|line| line.contains("a broker's request is allowed"));
+        .filter(|line| line.contains("broker request allowed"));
     assert!(
         told.clone().count() >= 2 && told.clone().all(|line| line.contains(&id)),
         "{log}"

@@ -157,7 +157,7 @@ fn both_daemons_are_probed_reload_their_log_filter_and_end_on_sigterm() {
 
         std::fs::write(directory.config(name), "trust_domain = 7").unwrap();
         send_signal(daemon.pid(), "HUP");
-        directory.logged(name, "the configuration stays as it was", 1);
+        directory.logged(name, "keeping the previous configuration", 1);
         std::fs::write(directory.config(name), calm).unwrap();
     }
 

@@ -116,7 +116,7 @@ fn the_agent_outlasts_a_missing_frozen_or_restarted_bus() {
         site.0.start("agent");
         site.wait_until_served("/user/root", true);
         let text = stdout(&site.run(&explain));
-        assert!(text.contains("no section workload.systemd"), "{text}");
+        assert!(text.contains("no workload.systemd section"), "{text}");
 
         let socket = site.0.directory().join("bus");
         site.0.stop("agent");
@@ -155,7 +155,7 @@ fn the_agent_outlasts_a_missing_frozen_or_restarted_bus() {
         wait_until("the agent explains", PATIENCE, || {
             let text = site.run("explain --pid 1 -o json").stdout;
             let text = String::from_utf8_lossy(&text);
-            text.contains("another PID namespace").then_some(())
+            text.contains("a different PID namespace").then_some(())
         });
     });
 }

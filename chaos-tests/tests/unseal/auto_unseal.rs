@@ -30,7 +30,7 @@ fn outage_and_loss_of_one_key(site: &mut Site, backend: &Backend) {
     backend.lose_key("kek1");
     site.restart("a");
     site.wait_until_issuing("a");
-    site.wait_for_finding("a", "key-service", "warning", "kek1 has failed");
+    site.wait_for_finding("a", "key-service", "warning", "kek1 has been failing");
     let series = "mintmark_kek_copy_failing_since_timestamp_seconds{key_service=\"kek1\"";
     site.wait_for_metric("a", series);
 

@@ -183,7 +183,10 @@ pub fn report_findings(
         0 => Ok(()),
         count => {
             let word = fail_on.name();
-            let what = format!("{count} of {} findings reach `{word}`", findings.len());
+            let what = format!(
+                "{count} of {} findings are at or above `{word}`",
+                findings.len()
+            );
             Err(Failure::new("MM-3520", Exit::Unhealthy, what))
         }
     }

@@ -139,7 +139,7 @@ impl ExchangeArgs {
                 Some(_) => {
                     let what = "the servers cannot be authenticated without a pin";
                     Err(Failure::new("MM-3670", Exit::Usage, what).with_next_step(
-                        "add --trust-domain and --pin, as in the line that `mintmark context invite` prints on a server",
+                        "add --trust-domain and --pin, as printed by `mintmark context invite` on a server",
                     ))
                 }
                 None => context.args.connect_server(host).await,
@@ -151,7 +151,7 @@ impl ExchangeArgs {
         let Some(remote) = RemoteCluster::from_addresses(&context.args)? else {
             let what = "no server was specified";
             return Err(Failure::new("MM-3670", Exit::Usage, what)
-                .with_next_step("name one with --server HOST:PORT, or set MINTMARK_SERVER"));
+                .with_next_step("pass --server HOST:PORT, or set MINTMARK_SERVER"));
         };
         let asked = BundleStatementRequest {
             servers: &servers,

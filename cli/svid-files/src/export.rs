@@ -205,9 +205,9 @@ fn usable(wishes: Vec<SvidFileExportSpec>, context: &Context) -> (Vec<ExportTarg
 fn late(limit: Seconds) -> Failure {
     let (what, uid) = ("the files were not written", Uid::effective());
     Failure::new("MM-3434", Exit::Timeout, what)
-        .with_reason(format!("the identity did not arrive within {limit}"))
+        .with_reason(format!("no SVID was received within {limit}"))
         .with_next_step(format!(
-            "see the lines above, or what this user gets: mintmark explain --uid {uid}"
+            "see the messages above, or check this user's identities: mintmark explain --uid {uid}"
         ))
 }
 
@@ -309,14 +309,12 @@ impl SvidFileExportSpec {
         }
         let text = context.read_text(path)?;
         if matches!(context.host.disk.mode_if_exposed(path), Ok(Some(_))) {
-            return Err(unusable("others may read it")
+            return Err(unusable("it is readable by other users")
                 .with_next_step(format!("chmod 600 {}", quote_path(path))));
         }
         let password = text.trim_end_matches(['\r', '\n']);
         if password.is_empty() || !password.is_ascii() {
-            return Err(unusable(
-                "the password of a PKCS#12 store must be ASCII, and not empty",
-            ));
+            return Err(unusable("the PKCS#12 password must be ASCII and not empty"));
         }
         Ok(Some(password.to_owned()))
     }
@@ -350,7 +348,7 @@ fn signal(text: &str) -> Result<Signal, Failure> {
     let name = text.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     Signal::from_str(&format!("SIG{name}"))
-        .map_err(|_| wrong("`signal`").with_reason(format!("there is no signal {text}")))
+        .map_err(|_| wrong("`signal`").with_reason(format!("unknown signal {text}")))
 }
 
 /// Parses an octal mode for files that contain a private key or a token.
@@ -359,7 +357,8 @@ pub fn key_mode(text: &str) -> Result<u32, Failure> {
     let mode = mode.filter(|mode| mode & !0o660 == 0 && mode & 0o400 != 0);
     mode.ok_or_else(|| {
         wrong("`mode`").with_reason(format!(
-            "{text} is not a mode that lets the owner, and at most a group, read a credential: write 0600 or 0640"
+            "invalid mode {text}: a credential must be readable by its owner, and at most by a group; use 0600 \
+             or 0640"
         ))
     })
 }
@@ -392,7 +391,7 @@ pub fn owner(text: &str) -> Result<FileOwner, Failure> {
         },
     };
     let group =
-        group.ok_or_else(|| unknown(&format!("user {user}, whose group would be taken")))?;
+        group.ok_or_else(|| unknown(&format!("user {user} (needed for the default group)")))?;
     Ok(FileOwner {
         uid: number,
         gid: group,

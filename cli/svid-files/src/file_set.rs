@@ -65,7 +65,7 @@ pub fn replace_file_set(
         {
             // This does not affect the current set.
             print_note(&format!(
-                "warning: an old key or certificate could not be removed: {failure}"
+                "warning: failed to remove an old key or certificate: {failure}"
             ));
         }
     }
@@ -175,12 +175,12 @@ impl FileSetLocation<'_> {
         let (why, next) = match foreign.is_owned_by_other_user {
             true => (
                 format!("{folder} belongs to another user, who could redirect these files with links"),
-                "use a directory that belongs to root, such as /etc/mintmark/tls; `--owner` of `mintmark export` \
-                 gives the files in it to another user"
+                "use a directory owned by root, such as /etc/mintmark/tls; `mintmark export` with `--owner` \
+                 makes another user the owner of the files in it"
                     .to_owned(),
             ),
             false => (
-                format!("others may write to {folder}, and could redirect these files with links"),
+                format!("other users can write to {folder}, and could redirect these files with links"),
                 format!("chmod go-w {}", quote_path(&foreign.path)),
             ),
         };

@@ -39,10 +39,10 @@ const SHA256: [u64; 9] = [2, 16, 840, 1, 101, 3, 4, 2, 1];
 #[derive(Debug, thiserror::Error)]
 pub enum Pkcs12Error {
     /// Implementations disagree on how to encode non-ASCII passwords.
-    #[error("the password of a PKCS#12 store has to be ASCII")]
+    #[error("the PKCS#12 password must be ASCII")]
     NonAsciiPassword,
     /// The cryptographic library returned an error.
-    #[error("the key cannot be encrypted")]
+    #[error("failed to encrypt the key")]
     Encryption,
 }
 

@@ -59,7 +59,8 @@ impl ReloadAction {
             }
             Self::Signal { signal, pid_file } => {
                 let failed = |(why, next): ReloadObstacle| {
-                    let what = format!("cannot send {signal} to the process of this certificate");
+                    let what =
+                        format!("cannot send {signal} to the process that uses this certificate");
                     Failure::new("MM-3433", Exit::Failure, what)
                         .with_reason(why)
                         .with_next_step(next)
@@ -69,8 +70,8 @@ impl ReloadAction {
                 // Another user's file may be on a file system that hangs.
                 let found = context.host.disk.run(move || process_of(&*disk, &path));
                 let found = tokio::time::timeout(COMMAND_TIMEOUT, found).await;
-                let found = found
-                    .map_err(|_| is_silent(format!("{} cannot be read", pid_file.display())))?;
+                let found =
+                    found.map_err(|_| is_silent(format!("cannot read {}", pid_file.display())))?;
                 let pid = found
                     .map_err(|error| is_silent(error.to_string()))?
                     .map_err(failed)?;
@@ -83,7 +84,7 @@ impl ReloadAction {
 /// The reason that no process can be notified, and the next step.
 type ReloadObstacle = (String, &'static str);
 
-const CHECK_RUNNING_HINT: &str = "check that it runs and writes this file";
+const CHECK_RUNNING_HINT: &str = "check that the process is running and writes this file";
 const ALTERNATIVES_HINT: &str =
     "use --reload or --on-renew (`reload` or `on_renew` in a file) instead of a signal";
 
@@ -95,12 +96,8 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     let is_root = Uid::effective().is_root();
     let is_foreign = |folder: &Path| is_root && disk.find_insecure_folder(folder).is_some();
     let file = disk.read_untrusted_file(pid_file, PID_FILE_MAX, !is_foreign(folder));
-    let file = file.map_err(|error| {
-        (
-            format!("{shown} cannot be read: {error}"),
-            CHECK_RUNNING_HINT,
-        )
-    })?;
+    let file =
+        file.map_err(|error| (format!("cannot read {shown}: {error}"), CHECK_RUNNING_HINT))?;
     let text = String::from_utf8_lossy(&file.content);
     // PostgreSQL's PID file has additional lines.
     let first = text.trim_start().lines().next().unwrap_or_default();
@@ -126,7 +123,9 @@ fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
             .ok_or_else(|| (format!("there is no process {pid}"), CHECK_RUNNING_HINT))?;
         if !users.contains(&file.owner_uid) {
             let owner = file.owner_uid;
-            let why = format!("{shown} belongs to user {owner}, and process {pid} to another");
+            let why = format!(
+                "{shown} belongs to user {owner}, but process {pid} belongs to another user"
+            );
             return Err((why, ALTERNATIVES_HINT));
         }
     } else if folder.parent().is_some_and(is_foreign) {
@@ -160,7 +159,7 @@ async fn run(
         let what = format!("`{line}` failed to load the new certificate");
         Failure::new("MM-3432", Exit::Failure, what)
             .with_reason(why)
-            .with_next_step("run it by hand to see what is wrong")
+            .with_next_step("run it manually to see the error")
     };
     // Send the command's output to stderr, because stdout carries data.
     let output = std::io::stderr().as_fd().try_clone_to_owned();
@@ -180,10 +179,10 @@ async fn run(
             if status.success() {
                 return Ok(());
             }
-            Err(failed(format!("it ended with {status}")))
+            Err(failed(format!("it failed with {status}")))
         }
         Ok(Err(error)) => Err(failed(error.to_string())),
-        Err(_) => Err(failed(format!("it ran for {} s", limit.as_secs()))),
+        Err(_) => Err(failed(format!("it timed out after {} s", limit.as_secs()))),
     }
 }
 
@@ -230,7 +229,10 @@ mod tests {
         command.args(["-c", &line]);
         let limit = Duration::from_secs(1);
         let refused = run(command, &line, folder.path(), limit).await.unwrap_err();
-        assert!(refused.to_string().contains("it ran for 1 s"), "{refused}");
+        assert!(
+            refused.to_string().contains("it timed out after 1 s"),
+            "{refused}"
+        );
         let pid = std::fs::read_to_string(&pid_file).unwrap();
         let status = PathBuf::from(format!("/proc/{}/status", pid.trim()));
         // The process may still be a zombie.

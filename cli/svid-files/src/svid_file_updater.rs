@@ -162,7 +162,7 @@ impl<'a> SvidFileUpdater<'a> {
             Event::Withdrawn(error) => {
                 self.complaints.warn_once(
                     &workload_api_failure(FETCH_OPERATION_NAME, &error),
-                    "trying again",
+                    "retrying",
                 );
                 self.wanted_files = WantedFiles::Removed;
             }
@@ -172,7 +172,7 @@ impl<'a> SvidFileUpdater<'a> {
             Event::Trouble(error) => {
                 self.complaints.warn_once(
                     &workload_api_failure(FETCH_OPERATION_NAME, &error),
-                    "trying again",
+                    "retrying",
                 );
                 return Ok(false);
             }
@@ -196,7 +196,7 @@ impl<'a> SvidFileUpdater<'a> {
             .pauses
             .next_delay(draw_u64(&*self.context.host.entropy));
         print_note(&format!(
-            "{failure}\ntrying again in {} s",
+            "{failure}\nretrying in {} s",
             pause.as_secs().max(1)
         ));
         Ok(Some(pause))

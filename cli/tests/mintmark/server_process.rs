@@ -147,7 +147,7 @@ fn a_server_runs_is_probed_reloads_and_drains_on_sigterm() {
     server.until("the log filter was updated");
     std::fs::write(&path, "trust_domain = 7").unwrap();
     server.signal("HUP");
-    server.until("the configuration stays as it was");
+    server.until("keeping the previous configuration");
     server.signal("TERM");
     server.until("shutting down");
     assert_eq!(server.end(), 0);

@@ -362,5 +362,5 @@ fn jwt_jwk(usage: &'static str, authority: &JwtAuthority) -> JwkJson {
     reason = "the types above hold only strings and numbers"
 )]
 pub(crate) fn to_json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("strings and numbers are written to memory")
+    serde_json::to_vec(value).expect("serializing strings and numbers to memory cannot fail")
 }

@@ -20,7 +20,9 @@ use crate::svid::x509::structure::{
 #[non_exhaustive]
 pub enum HybridError {
     /// The issuer has an alternative key, but the certificate's alternative signature is missing or incomplete.
-    #[error("alternative signature is missing (no extension {oid}), but the issuer makes them")]
+    #[error(
+        "alternative signature is missing (no extension {oid}), but the issuer has an alternative key"
+    )]
     MissingExtension {
         /// The missing extension.
         oid: ObjectIdentifier,
@@ -38,13 +40,13 @@ pub enum HybridError {
         oid: ObjectIdentifier,
     },
     /// The certificate's alternative algorithm does not match the issuer's alternative key.
-    #[error("alternative signature algorithm is not that of the issuer's alternative key")]
+    #[error("alternative signature algorithm does not match the issuer's alternative key")]
     AlgorithmMismatch,
     /// The algorithm is not ML-DSA-44, -65 or -87 without parameters.
-    #[error("alternative key is of an unknown algorithm")]
+    #[error("alternative key uses an unknown algorithm")]
     UnknownAlgorithm,
     /// The alternative signature does not verify with the issuer's alternative key.
-    #[error("alternative signature does not match")]
+    #[error("invalid alternative signature")]
     SignatureMismatch,
     /// The anchor has an alternative key, but an intermediate does not.
     #[error("intermediate has no alternative key, but the anchor has one")]

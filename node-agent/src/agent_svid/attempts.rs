@@ -36,10 +36,10 @@ impl AttemptHistory {
     /// Logs a failure, warning only when the reason changes. Retries happen every few seconds, possibly for hours.
     fn log_failure(&mut self, step: IdentityStep, reason: &str) {
         if self.told == reason {
-            tracing::debug!(?step, reason, "the agent's SVID: trying again");
+            tracing::debug!(?step, reason, "failed to get the agent SVID; retrying");
         } else {
             reason.clone_into(&mut self.told);
-            tracing::warn!(?step, reason, "the agent's SVID: trying again");
+            tracing::warn!(?step, reason, "failed to get the agent SVID; retrying");
         }
     }
 

@@ -27,7 +27,7 @@ impl AgentSvidManager {
         if denial == AgentDenial::Banned || !self.can_reattest() {
             return Err(error);
         }
-        tracing::warn!("the trust domain has evicted this agent, which attests again");
+        tracing::warn!("the trust domain has evicted this agent; attesting again");
         self.cache.update(AgentState::reset);
         Ok(())
     }
@@ -45,7 +45,7 @@ impl AgentSvidManager {
             .is_server_behind(&self.servers, seen)
             .await
         {
-            let reason = format!("one that is behind this agent says {reason}");
+            let reason = format!("a server with older state than this agent responded: {reason}");
             return AttemptFailure::Refused(RefusalReason::temporary(reason));
         }
         self.cache.update(|state| state.deny(denial));
@@ -61,7 +61,7 @@ impl AgentSvidManager {
         self.own_svid.set(None);
         self.svid_version.send_replace(0);
         self.servers.reconnect();
-        let unnamed = || "of this node".to_owned();
+        let unnamed = || "on this node".to_owned();
         let agent_id = stored_identity.map_or_else(unnamed, |own| own.svid.spiffe_id().to_string());
         let note = DenialRecord {
             banned: denial == AgentDenial::Banned,
@@ -70,7 +70,7 @@ impl AgentSvidManager {
                 .map_or_else(String::new, |own| own.evidence_fingerprint.clone()),
         };
         if let Err(error) = self.store.delete(Some(&note)) {
-            tracing::error!(code = %code::DISK, %error, "the denied identity cannot be removed");
+            tracing::error!(code = %code::DISK, %error, "failed to remove the denied identity");
         }
         fatal_error_for_denial(denial, agent_id)
     }

@@ -43,7 +43,7 @@ impl RefusalReason {
 
     /// Creates the reason for a pinned trust-domain key that differs from the servers'.
     pub fn trust_domain_key_mismatch(state: &AgentState, agent: &SpiffeId) -> Self {
-        let reason = "the trust-domain key was replaced while this agent was away, or somebody else answers in their place";
+        let reason = "the trust-domain key was replaced while this agent was offline, or another party is impersonating the servers";
         Self::with_join_token_remedy(reason.to_owned(), state, agent)
     }
 }
@@ -53,7 +53,8 @@ impl fmt::Display for RefusalReason {
         let (code, reason) = (code::AGENT_NOT_RESUMED, &self.reason);
         write!(
             f,
-            "{code}: no server accepts this agent's keys: {reason}. It serves the SVIDs that it has, and asks again"
+            "{code}: no server accepts this agent's keys: {reason}. The agent keeps serving its cached SVIDs, \
+             and will retry"
         )?;
         if self.remedy.is_empty() {
             return Ok(());
@@ -61,7 +62,7 @@ impl fmt::Display for RefusalReason {
         let command = &self.remedy;
         write!(
             f,
-            ". If this lasts, run `{command}` on a server, and the line that it prints on this machine"
+            ". If this persists, run `{command}` on a server, then run the command that it prints on this node"
         )
     }
 }

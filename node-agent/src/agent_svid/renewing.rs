@@ -41,7 +41,7 @@ impl AgentSvidManager {
             };
             tracing::error!(
                 code = %code::DISK, error = error_text::describe_with_causes(&error),
-                "the agent's next key cannot be saved; its present key is certified again"
+                "failed to save the agent's next key; renewing the SVID with the current key"
             );
             self.recertified_serial = Some(serial);
         }
@@ -73,7 +73,7 @@ impl AgentSvidManager {
             Ok(response) => response
                 .into_inner()
                 .agent
-                .ok_or_else(|| IssueError::invalid_answer("the answer has no agent SVID"))
+                .ok_or_else(|| IssueError::invalid_answer("the response contains no agent SVID"))
                 .and_then(issued_chain),
             Err(status) => match agent_denial(&status) {
                 Some(denial) => return Err(self.handle_denial(denial, &status).await),
@@ -105,7 +105,7 @@ impl AgentSvidManager {
                 .map_err(|error| AttemptFailure::UnverifiedServer(error.to_string()))?;
         let id = &accepted.spiffe_id;
         if !id.is_agent() || !id.is_member_of(&self.trust_domain) {
-            let reason = format!("the server issued {id}, which is not an agent's identity");
+            let reason = format!("the server issued {id}, which is not an agent ID");
             return Err(AttemptFailure::Retryable(reason));
         }
         let certificates: Vec<CertificateDer<'static>> = accepted

@@ -70,7 +70,7 @@ impl AgentSvidManager {
             }
         }
         let reason = refused.map_or_else(
-            || "its keys are gone".to_owned(),
+            || "its keys are missing".to_owned(),
             |s| describe_with_causes(&s),
         );
         self.attest_instead(identity, reason).await
@@ -147,7 +147,9 @@ impl AgentSvidManager {
         let bound = exporter
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .ok_or_else(|| Status::unavailable("the TLS connection has no exporter"))?;
+            .ok_or_else(|| {
+                Status::unavailable("cannot export keying material from the TLS connection")
+            })?;
         let (signature, public_key_spki) = prove(last, &bound, &nonce, &key.csr)?;
         let request = ResumeRequest {
             agent_id,
@@ -161,7 +163,7 @@ impl AgentSvidManager {
         let response = client.resume(request).await?.into_inner();
         response
             .svid
-            .ok_or_else(|| Status::data_loss("the answer has no SVID"))
+            .ok_or_else(|| Status::data_loss("the response contains no SVID"))
     }
 }
 
@@ -171,7 +173,7 @@ fn prove(
     nonce: &[u8],
     csr: &[u8],
 ) -> Result<(Vec<u8>, Vec<u8>), Status> {
-    let broken = |_| Status::internal("the agent's key cannot sign");
+    let broken = |_| Status::internal("failed to sign with the agent's key");
     let key = SigningKey::from_pkcs8(KeyAlgorithm::EcP256, last.expose()).map_err(broken)?;
     let csr_hash = digest::digest(&digest::SHA256, csr);
     let message = [SIGNATURE_CONTEXT, exporter, nonce, csr_hash.as_ref()].concat();

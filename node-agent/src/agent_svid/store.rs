@@ -85,7 +85,7 @@ impl DenialRecord {
 /// A failure to load or save the identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityStoreError {
-    #[error("{} cannot be read or written", path.display())]
+    #[error("cannot read or write {}", path.display())]
     Disk {
         path: PathBuf,
         /// The operating system's error.
@@ -93,7 +93,7 @@ pub enum IdentityStoreError {
     },
     #[error("{} is damaged: {reason}", path.display())]
     Damaged { path: PathBuf, reason: String },
-    #[error("{} holds an identity of trust domain {found}", path.display())]
+    #[error("{} contains an identity from trust domain {found}", path.display())]
     TrustDomainMismatch {
         path: PathBuf,
         /// The trust domain of the stored identity.
@@ -235,7 +235,9 @@ impl IdentityStore {
         if let Some(bytes) = self.read(&self.next_key_path)?.map(SecretBytes::new) {
             match KeyWithCsr::from_pkcs8(bytes.expose(), id) {
                 Ok(key) => return Ok(key),
-                Err(error) => tracing::warn!(%error, "the next key is damaged: making another"),
+                Err(error) => {
+                    tracing::warn!(%error, "the next key is corrupt; generating a new one")
+                }
             }
         }
         let fresh = match id {

@@ -326,8 +326,8 @@ impl AgentContext {
                 return;
             };
             tracing::warn!(
-                "the cluster has another trust-domain key now: write trust_domain_key = \"{pin}\" into this agent's \
-                 configuration, or it cannot return after a long outage"
+                "the cluster's trust-domain key has changed: set trust_domain_key = \"{pin}\" in this agent's \
+                 configuration, or the agent cannot reconnect after a long outage"
             );
         };
         let both = async { tokio::join!(learning, warning) };

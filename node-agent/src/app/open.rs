@@ -148,7 +148,7 @@ fn cache_writer(
         // Remove the old file, or it could restore withdrawn SVIDs if the key is configured again.
         match host.disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(code = %code::DISK, %error, "the old cache cannot be removed");
+                tracing::error!(code = %code::DISK, %error, "failed to remove the old cache");
             }
             _ => {}
         }
@@ -168,7 +168,7 @@ fn cache_writer(
         Err(error) => {
             tracing::warn!(
                 code = %code::DISK, %error, path = %key_file.display(),
-                "no place for the cache key: SVIDs are kept in memory only"
+                "cannot store the cache key; keeping SVIDs in memory only"
             );
             return without(empty);
         }

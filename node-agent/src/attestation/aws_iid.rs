@@ -48,7 +48,7 @@ impl RawSettings {
         Ok(Settings {
             endpoint: endpoint
                 .transpose()
-                .map_err(|_| (key, "it must be an http:// URL without a query"))?,
+                .map_err(|_| (key, "must be an http:// URL without a query"))?,
             fresh_evidence: self.fresh_evidence.unwrap_or(true),
             environment: Environment::from_process(),
         })

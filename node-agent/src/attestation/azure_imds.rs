@@ -44,7 +44,7 @@ impl RawSettings {
     /// The invalid key and a description of the problem.
     pub fn check(self) -> Result<Settings, (&'static str, &'static str)> {
         let endpoint = self.metadata_endpoint.as_deref().unwrap_or(IMDS_ENDPOINT);
-        let problem = "it must be a URL such as \"http://169.254.169.254\"";
+        let problem = "must be a URL such as \"http://169.254.169.254\"";
         let endpoint = Endpoint::metadata(endpoint)
             .map_err(|_| ("attestation.azure_imds.metadata_endpoint", problem))?;
         Ok(Settings { endpoint })
@@ -83,7 +83,7 @@ impl Attestor {
             if !matches!(outcome, Ok(Ok(()))) {
                 tracing::debug!(
                     ?outcome,
-                    "leaving the download of intermediates to the server"
+                    "the server will download the intermediate certificates instead"
                 );
             }
         }

@@ -41,14 +41,14 @@ impl RawSettings {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
         let is_email = service_account.contains('@') && service_account.chars().all(is_allowed);
         if !is_email && service_account != "default" {
-            let problem = "it must be an email address, or \"default\"";
+            let problem = "must be an email address, or \"default\"";
             return Err(("attestation.gcp_iit.service_account", problem));
         }
         let endpoint = self
             .metadata_endpoint
             .as_deref()
             .unwrap_or(METADATA_ENDPOINT);
-        let problem = "it must be a URL such as \"http://metadata.google.internal\"";
+        let problem = "must be a URL such as \"http://metadata.google.internal\"";
         Ok(Settings {
             service_account,
             endpoint: Endpoint::metadata(endpoint)

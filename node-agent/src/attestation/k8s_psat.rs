@@ -42,7 +42,7 @@ impl RawPsat {
     /// The invalid key and a description of the problem.
     pub fn check(self) -> Result<PsatSettings, (&'static str, &'static str)> {
         let cluster = self.cluster.filter(|cluster| !cluster.is_empty());
-        let problem = "it must be given: the name of this cluster in the servers' configuration";
+        let problem = "must be set to the name of this cluster in the servers' configuration";
         Ok(PsatSettings {
             cluster: cluster.ok_or(("attestation.k8s_psat.cluster", problem))?,
             token_path: self.token_path.unwrap_or_else(|| TOKEN_PATH.into()),
@@ -73,7 +73,8 @@ impl NodeAttestor for K8sPsatAttestor {
         let path = self.settings.token_path.display();
         let missing = |problem: &str| {
             NoEvidence(format!(
-                "{path} {problem}: mount a projected service-account token there, as docs/node-attestation.md shows"
+                "{path} {problem}: mount a projected service account token there, as described in \
+                 docs/node-attestation.md"
             ))
         };
         let file = self.disk.read(&self.settings.token_path);
@@ -83,7 +84,7 @@ impl NodeAttestor for K8sPsatAttestor {
         let token = token.ok().filter(|token| !token.is_empty());
         let shown = AttestationPayload {
             cluster: &self.settings.cluster,
-            token: token.ok_or_else(|| missing("holds no token"))?,
+            token: token.ok_or_else(|| missing("contains no token"))?,
         };
         let shown = serde_json::to_vec(&shown);
         shown

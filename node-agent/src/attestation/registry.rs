@@ -73,7 +73,7 @@ impl RawAttestation {
         let configured = configured.into_iter().flatten();
         let mut methods = configured.collect::<Result<Vec<_>, _>>()?;
         if methods.len() > 1 {
-            return Err(("attestation", "name one method only"));
+            return Err(("attestation", "configure only one method"));
         }
         Ok(methods.pop())
     }

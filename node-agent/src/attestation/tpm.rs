@@ -35,7 +35,7 @@ impl RawSettings {
     pub fn check(self) -> Result<Settings, (&'static str, &'static str)> {
         let device = self.device.unwrap_or_else(|| DEFAULT_DEVICE.into());
         if !device.is_absolute() {
-            let problem = "it must be an absolute path, such as /dev/tpmrm0";
+            let problem = "must be an absolute path, such as /dev/tpmrm0";
             return Err(("attestation.tpm.device", problem));
         }
         Ok(Settings {

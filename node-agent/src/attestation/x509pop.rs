@@ -75,23 +75,22 @@ impl RawX509Pop {
     pub fn check(self) -> Result<X509PopSettings, (&'static str, &'static str)> {
         if let Some(socket) = self.spiffe_endpoint_socket {
             if self.certificate_path.is_some() || self.private_key_path.is_some() {
-                let problem = "give either this or files";
+                let problem = "cannot be combined with certificate and key files";
                 return Err(("attestation.x509pop.spiffe_endpoint_socket", problem));
             }
             let path = socket.strip_prefix("unix:").unwrap_or(&socket);
             // `unix:///run` and `unix:/run` are equivalent.
             let path = path.strip_prefix("//").unwrap_or(path);
             if !path.starts_with('/') {
-                let problem =
-                    "it must be the path of a socket, such as unix:///run/spire/agent.sock";
+                let problem = "must be a socket path, such as unix:///run/spire/agent.sock";
                 return Err(("attestation.x509pop.spiffe_endpoint_socket", problem));
             }
             return Ok(X509PopSettings::WorkloadApi(path.into()));
         }
-        let problem = "it must be given: the PEM file with the node's certificate";
+        let problem = "must be set to the PEM file with the node's certificate";
         let certificate = self.certificate_path;
         let certificate = certificate.ok_or(("attestation.x509pop.certificate_path", problem))?;
-        let problem = "it must be given: the PEM file with the certificate's key";
+        let problem = "must be set to the PEM file with the certificate's key";
         let private_key = self.private_key_path;
         Ok(X509PopSettings::Files {
             certificate,
@@ -148,11 +147,11 @@ impl X509PopAttestor {
                 let fetched = tokio::time::timeout(WORKLOAD_API_TIMEOUT, self.fetch_svid(socket));
                 let fetched = fetched
                     .await
-                    .unwrap_or_else(|_| Err("it does not answer".into()));
+                    .unwrap_or_else(|_| Err("it is not responding".into()));
                 fetched.map_err(|problem| {
                     let socket = socket.display();
                     NoEvidence(format!(
-                        "the Workload API at {socket} gives the node no SVID: {problem}"
+                        "cannot fetch the node's SVID from the Workload API at {socket}: {problem}"
                     ))
                 })
             }
@@ -164,7 +163,7 @@ impl X509PopAttestor {
         file.map_err(|error| {
             let path = path.display();
             NoEvidence(format!(
-                "{path} cannot be read ({error}): put the file there, or correct [attestation.x509pop]"
+                "cannot read {path} ({error}): create the file, or correct [attestation.x509pop]"
             ))
         })
     }
@@ -172,12 +171,12 @@ impl X509PopAttestor {
     fn read_certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, NoEvidence> {
         let problem = match parse_certificates(self.read(path)?.expose()) {
             Ok(found) if !found.is_empty() => return Ok(found),
-            Ok(_) => "there is no line with BEGIN CERTIFICATE".to_owned(),
+            Ok(_) => "no BEGIN CERTIFICATE line found".to_owned(),
             Err(error) => describe_with_causes(&error),
         };
         let path = path.display();
         Err(NoEvidence(format!(
-            "{path} holds no certificate in PEM: {problem}"
+            "{path} contains no PEM certificate: {problem}"
         )))
     }
 
@@ -190,7 +189,7 @@ impl X509PopAttestor {
         key.ok_or_else(|| {
             let path = path.display();
             NoEvidence(format!(
-                "{path} holds no private key in PEM that can be used: an ECDSA or RSA key without a password is needed"
+                "{path} contains no usable PEM private key: expected an unencrypted ECDSA or RSA key"
             ))
         })
     }
@@ -247,12 +246,13 @@ impl NodeAttestor for X509PopAttestor {
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let key = shown.clone();
         drop(shown);
-        let key = key.ok_or_else(|| NoEvidence("no certificate was shown yet".to_owned()))?;
+        let key =
+            key.ok_or_else(|| NoEvidence("no certificate has been presented yet".to_owned()))?;
         let nonce = draw_bytes(&*self.host.entropy);
         let answer = answer_challenge(&*key, &nonce, challenge);
         let answer = answer.map_err(|error| {
             NoEvidence(format!(
-                "the key of the node's certificate is of no use: {error}"
+                "cannot use the key of the node's certificate: {error}"
             ))
         });
         answer.map(SecretBytes::new)

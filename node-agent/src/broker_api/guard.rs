@@ -59,7 +59,7 @@ impl BrokerGuard {
         let mut request = check_security_header(request, HEADER)?;
         let shown = request.extensions().get::<ConnectionInfo>();
         let shown = shown.and_then(shown_spiffe_id).ok_or_else(|| {
-            let text = "the caller shows no X.509-SVID";
+            let text = "the caller presented no X.509-SVID";
             grpc_status::status_with_code(Code::Unauthenticated, code::BROKER_NOT_ALLOWED, text)
         })?;
         let permission = self.brokers.get(&shown).cloned();
@@ -72,10 +72,10 @@ impl BrokerGuard {
         self.metrics.broker_requests_refused.inc();
         let who = shown.to_string();
         if self.caller_log.may_log_deduplicated(&who, "no broker") {
-            tracing::warn!(code = %code::BROKER_NOT_ALLOWED, caller = who, "a caller is refused that is no broker");
+            tracing::warn!(code = %code::BROKER_NOT_ALLOWED, caller = who, "rejected a caller that is not a broker");
         }
         let text = format!(
-            "{who} is no broker: the agent's configuration does not name it in `broker.clients`"
+            "{who} is not a broker: it is not listed in `broker.clients` in the agent's configuration"
         );
         grpc_status::broker_not_allowed(&text)
     }

@@ -54,7 +54,8 @@ impl BrokerPermission {
             return Ok(());
         }
         let text = format!(
-            "{} may not name workloads in this way: see `references` of this broker in the agent's configuration",
+            "{} is not allowed to use this type of workload reference: see the broker's `references` in the \
+             agent's configuration",
             self.spiffe_id
         );
         Err(grpc_status::broker_not_allowed(&text))

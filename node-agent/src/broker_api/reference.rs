@@ -35,29 +35,30 @@ pub enum WorkloadReference {
 /// An error parsing a workload reference.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReferenceError {
-    #[error("the request names no workload: set `reference`")]
+    #[error("the request does not specify a workload: set `reference`")]
     Missing,
     #[error(
-        "{0:?} is no known type of reference: this agent knows {process} and {pod}",
+        "unknown reference type {0:?}: this agent supports {process} and {pod}",
         process = WorkloadPidReference::full_name(),
         pod = KubernetesObjectReference::full_name()
     )]
     UnknownType(String),
-    #[error("the reference cannot be decoded")]
+    #[error("cannot decode the reference")]
     Malformed(#[from] prost::DecodeError),
-    #[error("{0} is no process ID")]
+    #[error("invalid process ID {0}")]
     InvalidProcessId(i32),
-    #[error("`type.plural` and `type.group` must be set; the group of pods is `core`")]
+    #[error("`type.plural` and `type.group` must be set; the group for pods is `core`")]
     NoObjectType,
     #[error(
-        "this agent knows the pods of its node, which are `pods` of the group `core`, and no `{plural}` of `{group}`"
+        "unsupported resource `{plural}` in group `{group}`: this agent supports only `pods` in group `core`, on \
+         its own node"
     )]
     UnsupportedObjectType { plural: String, group: String },
-    #[error("a pod has a namespace and a name: set both in `key`")]
+    #[error("`key` must contain both the pod's namespace and its name")]
     IncompleteKey,
-    #[error("the UID is not one of Kubernetes")]
+    #[error("invalid Kubernetes UID")]
     InvalidUid,
-    #[error("set `key` or `uid` to say which pod it is")]
+    #[error("set `key` or `uid` to identify the pod")]
     MissingKeyAndUid,
 }
 

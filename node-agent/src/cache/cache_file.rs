@@ -83,10 +83,10 @@ pub fn load_or_create_cache_key(host: &Host, path: &Path) -> io::Result<Zeroizin
                 return Ok(Zeroizing::new(key));
             }
             Ok(_) => {
-                tracing::warn!(path = %path.display(), "others could read the cache key: replacing it")
+                tracing::warn!(path = %path.display(), "the cache key was readable by other users; replacing it")
             }
             Err(_) => {
-                tracing::warn!(path = %path.display(), "the cache key is malformed: replacing it")
+                tracing::warn!(path = %path.display(), "the cache key is malformed; replacing it")
             }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -169,7 +169,7 @@ impl CacheFileWriter {
                 let error: &dyn std::error::Error = &*error;
                 tracing::warn!(
                     code = %code::CACHE_DISCARDED, error, path = %cache_file.file.display(),
-                    "the sealed cache is discarded; workloads get new SVIDs"
+                    "discarding the sealed cache; workloads will get new SVIDs"
                 );
                 remove(&host, &cache_file.file);
                 (None, empty_state.clone())
@@ -211,7 +211,7 @@ impl CacheFileWriter {
                 // The file could not be written, and was removed instead.
                 Ok(()) => Some(backoff.next_delay(draw_u64(self.host.entropy.as_ref()))),
                 Err(error) => {
-                    tracing::error!(code = %code::DISK, %error, "the cache cannot be written");
+                    tracing::error!(code = %code::DISK, %error, "failed to write the cache");
                     Some(backoff.next_delay(draw_u64(self.host.entropy.as_ref())))
                 }
             };
@@ -221,7 +221,7 @@ impl CacheFileWriter {
                 () = stop.cancelled() => {
                     let state = cache.current();
                     if let Err(error) = self.keep(&state).await {
-                        tracing::error!(code = %code::DISK, %error, "the cache cannot be written");
+                        tracing::error!(code = %code::DISK, %error, "failed to write the cache");
                     }
                     return;
                 }
@@ -269,7 +269,7 @@ impl CacheFileWriter {
             Ok(true) => Ok(()),
             Ok(false) => self.rewrite(state).await,
             Err(error) => {
-                tracing::warn!(%error, "appending to the cache failed: rewriting it");
+                tracing::warn!(%error, "failed to append to the cache; rewriting it");
                 self.rewrite(state).await
             }
         };
@@ -278,7 +278,7 @@ impl CacheFileWriter {
             if let Some(place) = &self.cache_file {
                 remove_checked(&self.host, &place.file)?;
             }
-            tracing::warn!(code = %code::DISK, %error, "the cache is in memory only for now");
+            tracing::warn!(code = %code::DISK, %error, "keeping the cache in memory only for now");
         }
         self.saved_cache_position
             .send_replace(SavedCachePosition::of(state));
@@ -372,7 +372,7 @@ fn read(
         CacheFrame::replay(frame, &mut state, now)?;
     }
     if opened.is_truncated {
-        tracing::info!("the last part of the cache was damaged by a crash and is dropped");
+        tracing::info!("dropping the end of the cache, which was corrupted by a crash");
     }
     Ok(Some(WrittenFile {
         sealer: None,
@@ -384,7 +384,7 @@ fn read(
 
 fn remove(host: &Host, file: &Path) {
     if let Err(error) = remove_checked(host, file) {
-        tracing::warn!(code = %code::DISK, %error, "the old cache cannot be removed");
+        tracing::warn!(code = %code::DISK, %error, "failed to remove the old cache");
     }
 }
 

@@ -37,9 +37,9 @@ pub enum FrameError {
     #[error("layout version {0}, expected {FORMAT_VERSION}")]
     UnsupportedVersion(u16),
     /// A frame was modified, reordered, or sealed with another key or for another agent.
-    #[error("frame {0} does not open")]
+    #[error("cannot decrypt frame {0}")]
     Damaged(u64),
-    #[error("a frame of {0} bytes")]
+    #[error("invalid frame size: {0} bytes")]
     TooLarge(usize),
     #[error("sealing failed")]
     EncryptionFailed,

@@ -155,7 +155,7 @@ struct StateMetadataRecord {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("a record of the cache is malformed: {0}")]
+#[error("malformed cache record: {0}")]
 pub struct RecordError(&'static str);
 
 fn seconds(ttl: Option<Duration>) -> u64 {

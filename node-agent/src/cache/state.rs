@@ -175,7 +175,7 @@ pub enum UpdateError {
         current_position: ServerPosition,
     },
     /// It is incremental, but the agent has no state to apply it to.
-    #[error("the first update is not complete")]
+    #[error("the first update is incomplete")]
     FirstUpdateIncomplete,
     /// Without its own bundle, the agent cannot verify any peer.
     #[error("the update leaves no bundle for the agent's own trust domain")]
@@ -536,7 +536,10 @@ impl AgentState {
         let ids: Vec<EntryId> = unanchored.map(|svid| svid.entry_id.clone()).collect();
         if !ids.is_empty() {
             let count = ids.len();
-            tracing::warn!(count, "dropping SVIDs whose authority left the bundle");
+            tracing::warn!(
+                count,
+                "dropping SVIDs whose authority was removed from the bundle"
+            );
         }
         for id in &ids {
             self.drop_svid(id);

@@ -40,7 +40,7 @@ impl RawBroker {
         if self.clients.is_empty() {
             faults.add(
                 "broker.clients",
-                "name at least one broker, or leave out the section",
+                "list at least one broker, or remove the section",
             );
         }
         let mut known = BTreeSet::new();
@@ -49,7 +49,7 @@ impl RawBroker {
             match client.check(trust_domain) {
                 Ok(broker) if known.insert(broker.spiffe_id.clone()) => brokers.push(broker),
                 Ok(broker) => {
-                    let problem = format!("{} is named twice", broker.spiffe_id);
+                    let problem = format!("{} is listed twice", broker.spiffe_id);
                     faults.add("broker.clients", &problem);
                 }
                 Err(problem) => faults.add("broker.clients", &problem),
@@ -68,7 +68,7 @@ impl RawBrokerClient {
         let spiffe_id = SpiffeId::parse(&id).map_err(|error| format!("{id:?}: {error}"))?;
         if !spiffe_id.has_path() || trust_domain.is_some_and(|own| !spiffe_id.is_member_of(own)) {
             return Err(format!(
-                "{id}: a broker is a workload of the agent's own trust domain"
+                "{id}: a broker must be a workload in the agent's own trust domain"
             ));
         }
         let scopes = self.workloads.iter().map(|scope| {
@@ -77,13 +77,13 @@ impl RawBrokerClient {
         let workloads = scopes.collect::<Result<Vec<_>, _>>()?;
         if workloads.is_empty() {
             return Err(format!(
-                "{id}: workloads: name at least one path, or \"/\" for all"
+                "{id}: workloads: specify at least one path, or \"/\" for all"
             ));
         }
         let references: BTreeSet<ReferenceKind> = self.references.into_iter().collect();
         if references.is_empty() {
             return Err(format!(
-                "{id}: references: name \"process\", \"pod\" or both"
+                "{id}: references: specify \"process\", \"pod\" or both"
             ));
         }
         Ok(BrokerPermission {

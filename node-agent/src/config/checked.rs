@@ -202,24 +202,24 @@ impl Config {
         {
             Some(Ok(domain)) => Some(domain),
             Some(Err(error)) => faults.none("trust_domain", &error.to_string()),
-            None => faults.none("trust_domain", "it must be given"),
+            None => faults.none("trust_domain", "must be set"),
         };
         let servers = faults.addresses("server_addresses", &raw.server_addresses);
         if servers.is_empty() {
-            faults.add("server_addresses", "at least one server must be given");
+            faults.add("server_addresses", "at least one server is required");
         }
         let data_dir = faults.path("data_dir", raw.data_dir.as_ref());
         let keys_dir = faults.path("keys_dir", raw.keys_dir.as_ref());
         if keys_dir.starts_with(&data_dir) && !data_dir.as_os_str().is_empty() {
             faults.add(
                 "keys_dir",
-                "it must not lie inside data_dir: a copy of the data must not hold keys",
+                "must not be inside data_dir, so that a copy of the data contains no keys",
             );
         }
         let socket_path = faults.path("socket_path", raw.socket_path.as_ref());
         let admin_socket_path = faults.path("admin_socket_path", raw.admin_socket_path.as_ref());
         if socket_path == admin_socket_path && !socket_path.as_os_str().is_empty() {
-            faults.add("admin_socket_path", "it must differ from socket_path");
+            faults.add("admin_socket_path", "must differ from socket_path");
         }
         let evidence = faults.evidence(raw.join_token, raw.join_token_file, raw.attestation);
         let trust_domain_key = raw
@@ -240,7 +240,7 @@ impl Config {
         {
             faults.add(
                 "broker.socket_path",
-                "it must lie in another folder than socket_path, which every user may enter",
+                "must not be in the same directory as socket_path, which all users can access",
             );
         }
         let csi = raw
@@ -333,11 +333,7 @@ pub struct ConfigFaults(pub Vec<ConfigFault>);
 
 impl fmt::Display for ConfigFaults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}: the configuration is not usable",
-            code::CONFIG_INVALID
-        )?;
+        write!(f, "{}: invalid configuration", code::CONFIG_INVALID)?;
         for fault in &self.0 {
             write!(f, "\n  {}: {}", fault.key, fault.problem)?;
         }
@@ -364,8 +360,8 @@ impl FaultCollector {
     pub(super) fn path(&mut self, key: &'static str, configured_path: Option<&PathBuf>) -> PathBuf {
         match configured_path {
             Some(path) if !path.as_os_str().is_empty() => return path.clone(),
-            Some(_) => self.add(key, "it is empty"),
-            None => self.add(key, "it must be given"),
+            Some(_) => self.add(key, "must not be empty"),
+            None => self.add(key, "must be set"),
         }
         PathBuf::new()
     }
@@ -391,19 +387,19 @@ impl FaultCollector {
         kubelet: Option<&KubernetesEndpoint>,
     ) -> Option<CsiOptions> {
         let Some(kubelet) = kubelet else {
-            return self.none("csi", "it needs workload.k8s, which tells pods apart");
+            return self.none("csi", "requires workload.k8s to identify pods");
         };
         let driver = raw.driver.unwrap_or_else(|| DEFAULT_DRIVER.to_owned());
         let is_inner = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
         let ends = |c: char| c.is_ascii_alphanumeric();
         let is_name = driver.len() <= DRIVER_NAME_MAX && driver.bytes().all(is_inner);
         if !(is_name && driver.starts_with(ends) && driver.ends_with(ends)) {
-            self.add("csi.driver", "it must be the name of a CSIDriver object");
+            self.add("csi.driver", "must be the name of a CSIDriver object");
         }
         let kubelet_dir = raw.kubelet_dir;
         let kubelet_dir = kubelet_dir.unwrap_or_else(|| DEFAULT_KUBELET_DIR.into());
         if !kubelet_dir.is_absolute() {
-            self.add("csi.kubelet_dir", "it must be an absolute path");
+            self.add("csi.kubelet_dir", "must be an absolute path");
         }
         Some(CsiOptions {
             driver,
@@ -423,16 +419,19 @@ impl FaultCollector {
             Ok(Some(method)) if token.is_none() && file.is_none() => {
                 return AttestationEvidence::Method(method);
             }
-            Ok(Some(_)) => self.add("attestation", "give either this or a join token"),
+            Ok(Some(_)) => self.add("attestation", "cannot be combined with a join token"),
             Err((key, problem)) => self.add(key, problem),
         }
         match (token, file) {
             (Some(_), Some(_)) => {
-                self.add("join_token", "give either join_token or join_token_file");
+                self.add(
+                    "join_token",
+                    "set either join_token or join_token_file, not both",
+                );
                 AttestationEvidence::None
             }
             (Some(token), None) if token.trim().is_empty() => {
-                self.add("join_token", "it is empty");
+                self.add("join_token", "must not be empty");
                 AttestationEvidence::None
             }
             (Some(token), None) => AttestationEvidence::JoinToken(token.trim().to_owned()),
@@ -448,7 +447,7 @@ impl FaultCollector {
             .and_then(|bytes| TrustDomainKeyPin::try_from(bytes).ok())
         {
             Some(pin) => Some(pin),
-            None => self.none("trust_domain_key", "it must be 64 hexadecimal digits"),
+            None => self.none("trust_domain_key", "must be 64 hexadecimal digits"),
         }
     }
 }
@@ -585,7 +584,7 @@ mod tests {
             ),
             (
                 config.replace("/broker/broker.sock", "/broker.sock"),
-                "another folder",
+                "same directory",
             ),
         ];
         for (text, expected) in cases {
@@ -596,7 +595,7 @@ mod tests {
             .split_once("[[")
             .map(|(_, client)| format!("{config}[[{client}"));
         let faults = check(&twice.unwrap()).unwrap_err().to_string();
-        assert!(faults.contains("named twice"), "{faults}");
+        assert!(faults.contains("listed twice"), "{faults}");
     }
 
     #[test]

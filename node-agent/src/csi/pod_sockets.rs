@@ -165,7 +165,7 @@ impl PodSockets {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => {
                     let (pod, error) = (volume.pod_uid(), describe_with_causes(&error));
-                    tracing::error!(code = %code::CANNOT_LISTEN, pod, error, "the pod has no socket");
+                    tracing::error!(code = %code::CANNOT_LISTEN, pod, error, "failed to open the pod's socket");
                 }
             }
         }
@@ -269,7 +269,7 @@ fn refuse_foreign_mount(folder: &Path) -> io::Result<()> {
         Ok(true) => {
             let path = folder.display();
             let problem = format!(
-                "another driver has left a mount: run `umount {path}` on the node, and start the pod again"
+                "another driver left a mount behind: run `umount {path}` on the node, and restart the pod"
             );
             Err(io::Error::other(problem))
         }

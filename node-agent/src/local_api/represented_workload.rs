@@ -62,7 +62,8 @@ impl ResolvedWorkload {
         match found.await.and_then(|found| found) {
             Ok(Some(process)) => Ok(Self::Process(process)),
             Ok(None) => Err(grpc_status::broker_not_allowed(
-                "process IDs mean others to this broker than to the agent: run it in the host's pid namespace, or name pods",
+                "the broker and the agent are in different PID namespaces: run the broker in the host's PID \
+                 namespace, or use pod references",
             )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(
                 grpc_status::workload_not_found(&format!("there is no process {pid}")),
@@ -83,10 +84,10 @@ impl ResolvedWorkload {
                     .map(|attested| attested.selectors)
                     .map_err(|error| match error {
                         AttestError::ProcessExited => {
-                            grpc_status::workload_not_found("it has ended")
+                            grpc_status::workload_not_found("it has exited")
                         }
                         AttestError::CredentialsChanged => {
-                            not_attested("its user or group changed meanwhile")
+                            not_attested("its user or group has changed")
                         }
                         error => not_attested(&error.to_string()),
                     })
@@ -128,7 +129,7 @@ impl ResolvedWorkload {
 
 /// Returns the retryable status for a failed workload attestation.
 fn not_attested(reason: &str) -> Status {
-    let text = format!("the workload cannot be attested: {reason}");
+    let text = format!("cannot attest the workload: {reason}");
     grpc_status::status_with_code(Code::Unavailable, code::CALLER_NOT_ATTESTED, &text)
 }
 
@@ -152,8 +153,8 @@ impl RepresentedWorkload {
         let id = &self.permission.spiffe_id;
         if !own.iter().any(|own| own.entry.entry.spiffe_id == *id) {
             let text = format!(
-                "no registration entry gives {id} to the process that shows it: `mintmark explain --pid PID`, run as root, \
-                 shows why"
+                "no registration entry assigns {id} to the process that presented it: run `mintmark explain \
+                 --pid PID` as root to see why"
             );
             return Err(grpc_status::broker_not_allowed(&text));
         }

@@ -45,7 +45,7 @@ impl StreamLimiter {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = open.entry(owner.to_owned()).or_insert(0);
         if *count >= self.max_streams_per_owner {
-            let text = format!("{owner} has {count} open streams already");
+            let text = format!("{owner} already has {count} open streams");
             return Err(grpc_status::status_with_code(
                 Code::ResourceExhausted,
                 code::TOO_MANY_STREAMS,

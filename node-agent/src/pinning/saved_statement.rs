@@ -66,7 +66,7 @@ impl SavedTrustStatement {
             Ok(bytes) => decode(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(code = %code::DISK, %error, "the last statement cannot be read");
+                tracing::warn!(code = %code::DISK, %error, "failed to read the last statement");
                 None
             }
         };
@@ -113,7 +113,7 @@ impl SavedTrustStatement {
             .unwrap_or_else(PoisonError::into_inner) = None;
         match self.host.disk.remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::error!(code = %code::DISK, %error, "the last statement cannot be removed");
+                tracing::error!(code = %code::DISK, %error, "failed to remove the last statement");
             }
             _ => {}
         }
@@ -133,7 +133,7 @@ impl SavedTrustStatement {
         let (disk, file) = (Arc::clone(&self.host.disk), self.file.clone());
         let write = move || disk.write_atomic(&file, &bytes, MODE_PUBLIC);
         if let Ok(Err(error)) | Err(error) = self.host.disk.run(write).await {
-            tracing::error!(code = %code::DISK, %error, "the last statement cannot be saved");
+            tracing::error!(code = %code::DISK, %error, "failed to save the last statement");
         }
     }
 }
@@ -190,7 +190,7 @@ impl PinnedTrustDomainKey {
             }
             Ok(_) => false,
             Err(error) => {
-                tracing::debug!(%error, "no statement to keep");
+                tracing::debug!(%error, "no statement to save");
                 false
             }
         }

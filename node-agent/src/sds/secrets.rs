@@ -137,7 +137,7 @@ pub fn check_type(type_url: &str) -> Result<(), Status> {
         return Ok(());
     }
     Err(grpc_status::malformed(
-        "type_url: only secrets can be discovered here",
+        "type_url: only secrets are supported",
     ))
 }
 
@@ -232,11 +232,13 @@ fn bundle_names<'a>(
 fn unknown_name(name: &str, names: &SdsResourceNames, spiffe: bool) -> Status {
     let name: String = name.chars().take(100).collect();
     let text = if name == names.all_bundles && !spiffe {
-        format!("{name:?} needs the SPIFFE validator, which this Envoy lacks or has turned off")
+        format!(
+            "{name:?} requires the SPIFFE validator, which this Envoy does not support or has disabled"
+        )
     } else if name.starts_with(ISTIO_FILE_PREFIX) {
         format!(
-            "{name:?} is a file of the proxy, which this agent does not read: upgrade Istio to a release that serves \
-             such files on its own socket, or use `credentialName` in the DestinationRule or Gateway"
+            "{name:?} is a file in the proxy, which this agent does not read: upgrade Istio to a release that \
+             serves such files on its own socket, or use `credentialName` in the DestinationRule or Gateway"
         )
     } else {
         format!(

@@ -148,7 +148,7 @@ impl SdsStream {
                 .may_log_deduplicated(&uid, "refused secret")
             {
                 let reason: String = error.message.chars().take(500).collect();
-                tracing::warn!(code = error.code, reason, "Envoy refused a secret");
+                tracing::warn!(code = error.code, reason, "Envoy rejected a secret");
             }
         }
         // Envoy identifies itself only in the first request.

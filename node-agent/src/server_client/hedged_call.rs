@@ -269,7 +269,7 @@ impl<E: From<Status>> Failures<E> {
     fn into_error(self, silent: bool) -> E {
         let none = || {
             E::from(if silent {
-                Status::deadline_exceeded("no server answered in time")
+                Status::deadline_exceeded("no server responded in time")
             } else {
                 Status::unavailable("no server is configured")
             })

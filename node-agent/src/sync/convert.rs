@@ -21,7 +21,7 @@ use crate::{
 pub enum ConvertError {
     #[error("the update has no position")]
     NoPosition,
-    #[error("the bundle of the own trust domain is malformed")]
+    #[error("the bundle of the agent's own trust domain is malformed")]
     OwnBundle(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -83,7 +83,7 @@ pub fn parse_update(
             Err(error) => {
                 tracing::error!(
                     entry_id = wire.id, error, code = %code::SERVER_MISBEHAVED,
-                    "an entry is not understood, so it is not served"
+                    "skipping an entry that cannot be parsed"
                 );
                 update
                     .removed_entries
@@ -119,14 +119,14 @@ fn bundle(
     let Ok(domain) = TrustDomain::from_id_or_name(&wire.trust_domain) else {
         tracing::error!(
             trust_domain = wire.trust_domain,
-            "a bundle has no usable name"
+            "a bundle has an invalid trust domain name"
         );
         return Ok(());
     };
     match ClusterAuthorities::from_document(&domain, &wire.document) {
         Ok((trust, skipped)) => {
             for key in skipped {
-                tracing::warn!(trust_domain = %domain, ?key, "a key of a bundle is not understood");
+                tracing::warn!(trust_domain = %domain, ?key, "cannot parse a key in a bundle");
             }
             update.bundles.push(BundleChange {
                 bundle: Arc::clone(trust.bundle()),
@@ -138,7 +138,7 @@ fn bundle(
         }
         Err(error) if domain == *own => return Err(ConvertError::OwnBundle(Box::new(error))),
         Err(error) => {
-            tracing::error!(trust_domain = %domain, %error, "a foreign bundle is not understood");
+            tracing::error!(trust_domain = %domain, %error, "cannot parse a federated bundle");
             update.removed_bundles.push(domain);
         }
     }

@@ -55,23 +55,23 @@ pub enum AttestError {
     #[error("the calling process is gone")]
     ProcessExited,
     /// The process has executed a set-user-ID program or dropped privileges since it connected.
-    #[error("the calling process has changed its user or group since it connected: connect again")]
+    #[error("the calling process has changed its user or group since it connected: reconnect")]
     CredentialsChanged,
     /// The process connected through a pod's socket, but is not known to be in that pod.
     #[error(
-        "the socket belongs to another pod than the calling process: each pod has to mount a volume of its own"
+        "the socket belongs to another pod, not the caller's: each pod must mount its own volume"
     )]
     SocketOfOtherPod,
     /// Other attestations of this process or its user are still running.
     #[error(
-        "the calling process could not be checked in time: other processes of its user are being checked"
+        "timed out attesting the calling process: other processes of the same user are being attested"
     )]
     Busy,
     /// The process is in a PID namespace that the agent cannot see.
     #[error("the calling process is not visible to the agent")]
     OtherPidNamespace,
     /// The process's basic information could not be read.
-    #[error("nothing can be read about process {pid}: {reason}")]
+    #[error("cannot inspect process {pid}: {reason}")]
     Unreadable {
         pid: u32,
         /// The underlying error.
@@ -130,10 +130,10 @@ pub struct AttestedPod {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PodNotAttested {
     /// The pod is on another node, has terminated, or has a different UID.
-    #[error("no such pod runs on this node")]
+    #[error("no such pod is running on this node")]
     NotFound,
     /// Several pods match, because one is terminating while its successor starts.
-    #[error("more than one pod of this node has this name: name its UID")]
+    #[error("more than one pod on this node has this name: specify its UID")]
     Ambiguous,
     /// The agent cannot look up pods.
     #[error("{0}")]

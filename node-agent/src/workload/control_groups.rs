@@ -36,7 +36,7 @@ pub struct PodContainer {
 
 /// A process's cgroups indicate more than one container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("its control groups belong to more than one container")]
+#[error("its cgroups belong to more than one container")]
 pub struct AmbiguousContainer;
 
 impl ControlGroups {

@@ -136,7 +136,7 @@ impl DockerAttestor {
         match answer.status() {
             StatusCode::OK => Ok(Some(answer.into_body())),
             StatusCode::NOT_FOUND => Ok(None),
-            status => Err(self.problem(&format!("{} answers {status}", self.engine.target))),
+            status => Err(self.problem(&format!("{} returned {status}", self.engine.target))),
         }
     }
 
@@ -180,7 +180,8 @@ impl DockerAttestor {
     }
 
     fn problem(&self, description: &str) -> DependencyProblem {
-        let advice = "check that workload.docker.socket is the socket of Docker or Podman, and that the agent may open it";
+        let advice = "check that workload.docker.socket is the Docker or Podman socket, and that the agent has \
+             permission to open it";
         DependencyProblem {
             description: format!("the container engine at {description}"),
             advice: advice.to_owned(),
@@ -252,7 +253,7 @@ impl WorkloadAttestor for DockerAttestor {
                     } else {
                         attested.add_unreadable(
                             SELECTOR_KIND,
-                            "the process has moved to another container meanwhile",
+                            "the process moved to another container during attestation",
                         );
                     }
                     return Ok(attested);
@@ -266,8 +267,9 @@ impl WorkloadAttestor for DockerAttestor {
         }
         if !ids.is_empty() {
             let engine = &self.engine.target;
-            let reason =
-                format!("the process is in a container that the engine at {engine} does not run");
+            let reason = format!(
+                "the process is in a container that is not managed by the engine at {engine}"
+            );
             attested.add_unreadable(SELECTOR_KIND, reason);
         }
         Ok(attested)

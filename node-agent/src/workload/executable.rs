@@ -38,7 +38,7 @@ pub struct Executable {
 pub enum NoExecutablePath {
     /// The agent finds a different file at the path, or none.
     #[error(
-        "the agent finds another file at {}, or none: the process sees other mounts, as in a container; \
+        "the agent sees a different file or no file at {}: the process has different mounts, as in a container; \
          select it by unix:sha256 and its user",
         path.display()
     )]

@@ -151,7 +151,7 @@ impl WorkloadAttestor for K8sAttestor {
         if self.place(pid).await?.as_ref() != Some(&place) {
             attested.add_unreadable(
                 SELECTOR_KIND,
-                "the process has moved to another container meanwhile",
+                "the process moved to another container during attestation",
             );
             return Ok(attested);
         }
@@ -162,7 +162,7 @@ impl WorkloadAttestor for K8sAttestor {
                     attested.add(SELECTOR_KIND, name, &value);
                 }
                 if let Some(problem) = outdated {
-                    let reason = format!("what it said before still counts: {}", problem.text());
+                    let reason = format!("using the kubelet's last response: {}", problem.text());
                     attested.add_unreadable(SELECTOR_KIND, reason);
                 }
             }
@@ -176,7 +176,7 @@ impl WorkloadAttestor for K8sAttestor {
                 let (name, id) = (self.kubelet.name(), &place.container);
                 attested.add_unreadable(
                     SELECTOR_KIND,
-                    format!("{name} does not list container {id}, or not yet"),
+                    format!("{name} does not list container {id} (it may still be starting)"),
                 );
             }
         }

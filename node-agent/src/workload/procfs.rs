@@ -140,7 +140,7 @@ impl OsProcessInfo {
     fn check_namespace(&self) -> io::Result<()> {
         let own = readlink(&self.root.join("self"));
         if own.is_ok_and(|own| own != *std::process::id().to_string()) {
-            let text = "the agent's /proc belongs to another pid namespace than the agent";
+            let text = "the agent's /proc belongs to a different PID namespace than the agent";
             return Err(io::Error::other(text));
         }
         Ok(())
@@ -345,7 +345,7 @@ mod tests {
             foreign.ids(7).unwrap_err(),
             foreign.control_groups(Some(7)).unwrap_err(),
         ] {
-            assert!(error.to_string().contains("pid namespace"), "{error}");
+            assert!(error.to_string().contains("PID namespace"), "{error}");
         }
     }
 

@@ -49,7 +49,7 @@ enum LookupError {
     Bus(#[from] zbus::Error),
     #[error("no response within {} s", TIMEOUT.as_secs())]
     Timeout,
-    #[error("it is in another PID namespace than the agent")]
+    #[error("it is in a different PID namespace than the agent")]
     OtherPidNamespace,
 }
 

@@ -169,7 +169,9 @@ impl ProcessInspector {
             self.executable(pid, &mut found)?;
         }
         if self.process_info.ids(pid)? != ids {
-            return Err(io::Error::other("it changed its user or groups meanwhile"));
+            return Err(io::Error::other(
+                "it changed its user or groups during attestation",
+            ));
         }
         Ok(found.process)
     }
@@ -262,7 +264,9 @@ impl ProcessInspector {
         }
         let hash = sha256(self.process_info.open_executable(pid)?, id.size)?;
         if self.process_info.executable_id(pid)? != id {
-            return Err(io::Error::other("the executable changed while it was read"));
+            return Err(io::Error::other(
+                "the executable changed while it was being read",
+            ));
         }
         let mut hashes = self.hashes.lock().unwrap_or_else(PoisonError::into_inner);
         if hashes.len() >= HASHES_MAX {
@@ -302,23 +306,27 @@ fn sha256(mut content: impl io::Read, size: u64) -> io::Result<String> {
     if read == size {
         Ok(hex::encode(context.finish()))
     } else {
-        Err(io::Error::other("the executable changed while it was read"))
+        Err(io::Error::other(
+            "the executable changed while it was being read",
+        ))
     }
 }
 
 fn runs_another() -> io::Error {
-    io::Error::other("it started another program meanwhile")
+    io::Error::other("it executed another program during attestation")
 }
 
 fn shared(what: &str, id: u32) -> String {
-    format!("{id} stands for every {what} that has no id in the agent's user namespace")
+    format!(
+        "{id} is the overflow ID, shared by every {what} that is not mapped in the agent's user namespace"
+    )
 }
 
 fn reason(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "permission denied: run the agent as root, or with CAP_SYS_PTRACE and \
-             CAP_DAC_READ_SEARCH, to see processes of other users"
+            "permission denied: run the agent as root, or with CAP_SYS_PTRACE and CAP_DAC_READ_SEARCH, to \
+             inspect other users' processes"
                 .to_owned()
         }
         io::ErrorKind::NotFound => "the process is gone".to_owned(),

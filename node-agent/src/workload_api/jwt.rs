@@ -201,7 +201,7 @@ fn hand_out(
             .jwt_svid_cache
             .remove_invalid(state, local_api.now());
         return Err(grpc_status::svid_not_ready(
-            "its authority was withdrawn meanwhile",
+            "its authority has since been removed",
         ));
     }
     Ok(Jwtsvid {

@@ -107,7 +107,7 @@ impl TokenExchange {
             if parameters.contains_key(&name) {
                 return Err(match &*name {
                     "audience" | "resource" => TokenError::one_audience(),
-                    _ => invalid(&format!("{name} is there twice")),
+                    _ => invalid(&format!("duplicate parameter {name}")),
                 });
             }
             parameters.insert(name, value);
@@ -116,30 +116,30 @@ impl TokenExchange {
         match take("grant_type").as_deref() {
             Some(TOKEN_EXCHANGE) => {}
             Some(_) => {
-                let text = format!("the only grant_type is {TOKEN_EXCHANGE}");
+                let text = format!("grant_type must be {TOKEN_EXCHANGE}");
                 return Err(TokenError::new("unsupported_grant_type", &text));
             }
             None => return Err(invalid("grant_type is missing; send a form")),
         }
         if take("actor_token").is_some() || take("actor_token_type").is_some() {
-            let text =
-                "the agent sees which program asks: leave out actor_token and actor_token_type";
+            let text = "actor_token and actor_token_type are not supported: the agent attests the calling workload";
             return Err(invalid(text));
         }
         if take("scope").is_some() {
-            let text = "tokens have no scope: the service decides what they are good for";
+            let text =
+                "scope is not supported: the receiving service decides what a token authorizes";
             return Err(TokenError::new("invalid_scope", text));
         }
         let wanted = take("requested_token_type");
         if !matches!(wanted.as_deref(), None | Some(JWT | ACCESS_TOKEN)) {
-            return Err(invalid(&format!("the only requested_token_type is {JWT}")));
+            return Err(invalid(&format!("requested_token_type must be {JWT}")));
         }
         if take("subject_token_type").as_deref() != Some(SPIFFE_ID) {
             return Err(invalid(&format!("subject_token_type must be {SPIFFE_ID}")));
         }
         let person = take("subject_token").unwrap_or_default();
         let person = SpiffeId::parse(&person)
-            .map_err(|error| invalid(&format!("subject_token is no SPIFFE ID: {error}")))?;
+            .map_err(|error| invalid(&format!("subject_token is not a SPIFFE ID: {error}")))?;
         let audience = match (take("audience"), take("resource")) {
             (None, Some(resource)) if !is_absolute_uri(&resource) => {
                 let text = "resource must be an absolute URI without a fragment; send other names as audience";
@@ -196,7 +196,7 @@ impl TokenError {
     }
 
     fn one_audience() -> Self {
-        let text = "a token is for one service: send one audience, or one resource";
+        let text = "a token is valid for one service: send exactly one audience or resource";
         Self::new("invalid_target", text)
     }
 }

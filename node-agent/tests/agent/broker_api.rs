@@ -170,7 +170,7 @@ async fn bra_26_n2_a_broker_gets_no_identity_outside_its_paths_and_none_with_rig
 
 #[tokio::test(start_paused = true)]
 async fn the_log_names_the_tokens_that_a_broker_got_and_the_requests_that_were_refused() {
-    const ALLOWED: &str = "a broker's request is allowed";
+    const ALLOWED: &str = "broker request allowed";
     let bed = broker::bed().await;
     let (log, _guard) = CapturedLog::start();
     let agent = bed.start().await;
@@ -192,7 +192,7 @@ async fn the_log_names_the_tokens_that_a_broker_got_and_the_requests_that_were_r
         .unwrap_err();
     jwt(&mut client, one, &[], "").await.unwrap_err();
     x509(&mut client, None).await.unwrap_err();
-    assert_eq!(log.count(&["a broker's request is refused"]), 3);
+    assert_eq!(log.count(&["broker request denied"]), 3);
     assert_eq!(log.count(&[ALLOWED]), 1);
 }
 

@@ -216,7 +216,7 @@ async fn a_volume_that_a_pod_could_change_or_that_is_not_its_own_is_refused() {
     };
     for (wrong, words) in [
         (writable, "readOnly: true"),
-        (persistent, "below `csi`"),
+        (persistent, "under `csi`"),
         (elsewhere, "csi.kubelet_dir"),
         (request(OTHER_POD, &volume), "podInfoOnMount"),
     ] {

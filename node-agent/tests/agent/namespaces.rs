@@ -121,7 +121,7 @@ async fn a_program_that_its_user_mounts_over_another_does_not_get_the_others_ide
     assert_eq!(format!("unix:{}", explained.near[0].missing[0].value), path);
     let mut unreadable = explained.unreadable.iter();
     let why = unreadable.find(|u| u.selector == "unix:path").unwrap();
-    assert!(why.reason.contains("sees other mounts"), "{why:?}");
+    assert!(why.reason.contains("has different mounts"), "{why:?}");
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ async fn an_agent_without_servers_says_so_after_some_attempts() {
     let (log, _guard) = CapturedLog::start();
     let _agent = bed.start().await;
     bed.stop_server().await;
-    wait_for_line(&log, &["WARN", "MM-2024", "no server answers"]).await;
+    wait_for_line(&log, &["WARN", "MM-2024", "no server is reachable"]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,8 +50,8 @@ async fn when_a_server_tells_of_the_bundle_that_the_agent_has_the_next_one_is_as
     let agent = bed.launch().await;
     bed.world.put_entry(entry("a", "/a"));
     wait_state(&agent, |state| !state.svids.is_empty()).await;
-    wait_for_line(&log, &["its statement says nothing new"]).await;
-    assert_eq!(log.count(&["the agent's SVID: trying again"]), 1);
+    wait_for_line(&log, &["statement does not change the bundle"]).await;
+    assert_eq!(log.count(&["failed to get the agent SVID; retrying"]), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,6 +132,6 @@ async fn an_envoy_that_refuses_without_end_does_not_fill_the_log() {
     envoy.acknowledge(&first, &["default", "ROOTCA"]).await;
     envoy.next().await.unwrap();
     // One a second, however slow the machine is.
-    let told = log.count(&["Envoy refused a secret"]);
+    let told = log.count(&["Envoy rejected a secret"]);
     assert!((1..100).contains(&told), "{told}");
 }

@@ -84,7 +84,7 @@ fn an_unknown_key_like_no_other_lists_what_exists() {
     let error = toml(&text).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "server.toml:6: unknown key \"server.color\", the keys here are listen, ttl"
+        "server.toml:6: unknown key \"server.color\", expected one of listen, ttl"
     );
     let text = format!("color: 1\n{YAML}");
     let error = yaml(&text).unwrap_err();
@@ -99,7 +99,7 @@ fn all_unknown_keys_are_named_in_the_order_of_their_lines() {
     let expected = |file: &str, [first, second, third]: [u8; 3]| {
         format!(
             "{file}:{first}: unknown key \"trust_domian\", did you mean \"trust_domain\"?\n\
-             {file}:{second}: unknown key \"server.colour\", the keys here are listen, ttl\n\
+             {file}:{second}: unknown key \"server.colour\", expected one of listen, ttl\n\
              {file}:{third}: unknown key \"peers[0].listn\", did you mean \"listen\"?"
         )
     };
@@ -167,7 +167,7 @@ fn a_bad_value_is_named_with_key_line_and_reason() {
     let error = toml(&TOML.replace(":8081", "")).unwrap_err();
     let text = error.to_string();
     assert!(
-        text.starts_with("server.toml:4: server.listen: an address needs"),
+        text.starts_with("server.toml:4: server.listen: the address has no port"),
         "{text}"
     );
 }

@@ -168,7 +168,7 @@ impl Disk for OsDisk {
         let file = options.read(true).custom_flags(flags.bits()).open(path)?;
         let found = file.metadata()?;
         if !found.is_file() || found.nlink() != 1 {
-            let problem = "it is no regular file with one name";
+            let problem = "it is not a regular file, or has multiple hard links";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
         }
         let mut content = Vec::new();
@@ -282,7 +282,7 @@ impl Disk for OsDisk {
         )]
         let finished = tokio::task::spawn_blocking(work).await;
         if let Err(error) = finished {
-            tracing::error!(%error, "blocking work failed");
+            tracing::error!(%error, "blocking task failed");
         }
     }
 }
@@ -342,7 +342,7 @@ fn open_secret(path: &Path) -> io::Result<File> {
 /// and that no later sync will write, so a reopened store must read from the device.
 fn read_from_device(file: &File) {
     if let Err(error) = platform::evict_cached_pages(file) {
-        tracing::debug!(%error, "the system keeps its pages of the file");
+        tracing::debug!(%error, "failed to evict the file from the page cache");
     }
 }
 
@@ -438,7 +438,7 @@ fn temporary_beside(path: &Path) -> io::Result<PathBuf> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "not the path of a file",
+            "not a file path",
         ));
     };
     let count = COUNTER.fetch_add(1, Ordering::Relaxed);

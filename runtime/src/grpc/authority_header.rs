@@ -57,31 +57,31 @@ mod flag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthorityFilterError {
     /// A HEADERS or CONTINUATION frame larger than the server allows.
-    #[error("a frame with headers is larger than {FRAME_SIZE_MAX} bytes")]
+    #[error("header frame is larger than {FRAME_SIZE_MAX} bytes")]
     FrameTooLarge,
     /// A header block is interrupted by a frame of another type or stream.
-    #[error("a header block is interrupted by another frame")]
+    #[error("header block is interrupted by another frame")]
     HeaderBlockInterrupted,
     /// A CONTINUATION frame without a preceding HEADERS frame.
-    #[error("a frame continues no header block")]
+    #[error("unexpected CONTINUATION frame")]
     UnexpectedContinuation,
     /// A header block has too many frames.
-    #[error("a header block has more than {CONTINUATIONS_MAX} continuations")]
+    #[error("header block has more than {CONTINUATIONS_MAX} CONTINUATION frames")]
     TooManyContinuations,
     /// The encoded header block is too large.
-    #[error("a header block is too large")]
+    #[error("header block is too large")]
     BlockTooLarge,
     /// The decoded header list is far beyond the limit.
-    #[error("a header list is far larger than allowed")]
+    #[error("header list far exceeds the size limit")]
     ListTooLarge,
     /// A PUSH_PROMISE frame, which only servers may send.
-    #[error("a client promises a push")]
+    #[error("client sent a PUSH_PROMISE frame")]
     PushPromise,
     /// A HEADERS frame too short for its padding or its priority.
-    #[error("a frame with headers is shorter than its padding and priority")]
+    #[error("HEADERS frame is shorter than its padding and priority fields")]
     InvalidPadding,
     /// The header block cannot be decoded.
-    #[error("a header block cannot be read")]
+    #[error("cannot decode the header block")]
     Hpack(#[source] HpackError),
 }
 

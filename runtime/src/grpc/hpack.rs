@@ -18,19 +18,19 @@ pub(super) const DEFAULT_TABLE_SIZE: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HpackError {
     /// The block ends in the middle of a field.
-    #[error("the header block ends within a field")]
+    #[error("the header block is truncated")]
     Truncated,
     /// An integer is longer than any valid length or index.
     #[error("an integer in the header block is too large")]
     IntegerOverflow,
     /// An index beyond both tables.
-    #[error("the header block refers to an entry that does not exist")]
+    #[error("the header block refers to an invalid table index")]
     InvalidIndex,
     /// An invalid Huffman code, the end-of-string symbol, or invalid padding.
-    #[error("a string in the header block is not Huffman code")]
+    #[error("a string in the header block has invalid Huffman encoding")]
     InvalidHuffmanCode,
     /// A dynamic table size update that is too large, or not at the start of the block.
-    #[error("the header block resizes the table where or as it must not")]
+    #[error("the header block contains an invalid dynamic table size update")]
     InvalidTableSizeUpdate,
 }
 

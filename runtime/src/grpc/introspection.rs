@@ -17,7 +17,7 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
 /// Reflection could not be set up because a descriptor set is corrupt.
 #[derive(Debug, thiserror::Error)]
-#[error("the descriptions of the services cannot be read")]
+#[error("cannot parse the service descriptors")]
 pub struct ReflectionError(#[from] tonic_reflection::server::Error);
 
 /// Controls the status that the health service reports.

@@ -37,7 +37,7 @@ pub(super) async fn detect_http_version(
     let mut bytes = [0; PREFACE.len()];
     let Ok(read) = tokio::time::timeout(timeout, read_preface(&mut stream, &mut bytes)).await
     else {
-        let message = "the peer sent no request in time";
+        let message = "timed out waiting for the peer's first request";
         return Err(io::Error::new(io::ErrorKind::TimedOut, message));
     };
     let begun = read?;

@@ -104,14 +104,16 @@ impl CallMemoryReservation {
     pub(super) fn reserve_response_memory(&self, length: usize) -> Result<ReservedBytes, Status> {
         self.slot.reserve_bytes(length).map_err(|whose| {
             self.metrics.count_refused_request(whose);
-            Status::resource_exhausted("too many answers are waiting to be read: read those first")
+            Status::resource_exhausted(
+                "too many unread responses: read them before sending more requests",
+            )
         })
     }
 }
 
 fn exhausted(metrics: &ListenerMetrics, whose: &'static str) -> Status {
     metrics.count_refused_request(whose);
-    Status::resource_exhausted("too many requests are under way: ask again when some are answered")
+    Status::resource_exhausted("too many requests in progress: retry when some have completed")
 }
 
 /// A request body that enforces the limits between HTTP/2 and a service.
@@ -219,9 +221,7 @@ where
                     return Poll::Pending;
                 }
                 this.call.metrics.count_refused_request("too_slow");
-                this.refuse(Status::deadline_exceeded(
-                    "the request did not arrive in time",
-                ))
+                this.refuse(Status::deadline_exceeded("timed out reading the request"))
             }
         }
     }

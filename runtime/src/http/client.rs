@@ -60,7 +60,7 @@ pub enum HttpError {
         source: io::Error,
     },
     /// The connection broke, or the server does not use HTTP.
-    #[error("{target} does not answer in HTTP, or not to the end")]
+    #[error("{target} returned an invalid or incomplete HTTP response")]
     ConnectionBroken {
         /// The target address.
         target: String,
@@ -68,7 +68,7 @@ pub enum HttpError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The request timed out.
-    #[error("{target} has not answered within {} s", limit.as_secs_f32())]
+    #[error("{target} did not respond within {} s", limit.as_secs_f32())]
     TimedOut {
         /// The target address.
         target: String,
@@ -76,7 +76,7 @@ pub enum HttpError {
         limit: Duration,
     },
     /// The response was too large.
-    #[error("{target} answers with more than {limit} bytes")]
+    #[error("{target} returned more than {limit} bytes")]
     TooLong {
         /// The target address.
         target: String,

@@ -81,7 +81,7 @@ impl OutboundSettings {
         let path = self.ca_file()?;
         let problem = read_ca_bundle(disk, path).problem?;
         Some(format!(
-            "SSL_CERT_FILE names {}, which {problem}; set it to a readable PEM file of CA certificates",
+            "SSL_CERT_FILE points to {}, which {problem}; set it to a readable PEM file of CA certificates",
             path.display()
         ))
     }

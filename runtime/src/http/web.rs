@@ -33,7 +33,7 @@ pub struct WebClient {
 #[derive(Debug, thiserror::Error)]
 pub enum WebError {
     /// The request could not be built, for example because the host has no root certificates.
-    #[error("this machine cannot call {address}")]
+    #[error("cannot create a request to {address}")]
     RequestSetup {
         /// The request's URL.
         address: String,

@@ -114,7 +114,7 @@ pub(super) fn load_kubeconfig(
         _ => {
             return Err(unusable(
                 path,
-                "a client certificate and its key belong together",
+                "a client certificate and its key must be set together",
             ));
         }
     };
@@ -219,7 +219,7 @@ impl KubeconfigFileReader<'_> {
     ) -> Result<Option<Vec<u8>>, KubernetesError> {
         if let Some(data) = data {
             let data = STANDARD.decode(data.trim());
-            let data = data.map_err(|_| unusable(self.path, "its data are not base64"))?;
+            let data = data.map_err(|_| unusable(self.path, "its data is not base64"))?;
             return Ok(Some(data));
         }
         file.map(|file| read(self.disk, &self.beside(&file)))

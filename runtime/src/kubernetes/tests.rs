@@ -95,14 +95,17 @@ async fn what_keeps_an_answer_away_is_named() {
             .ends_with("404 Not Found: pods \"x\" not found")
     );
     let garbage = client.get::<Value>("/text").await.unwrap_err();
-    assert!(garbage.to_string().contains("makes no sense"), "{garbage}");
+    assert!(
+        garbage.to_string().contains("invalid response"),
+        "{garbage}"
+    );
 
     for (user, said) in [
         ("exec: {apiVersion: v, command: x}", "kubernetes.allow_exec"),
         ("as: somebody", "as is not supported"),
         ("client-key-data: '!'", "not base64"),
-        ("client-certificate: ca.crt", "belong together"),
-        ("tokenFile: none", "/home/me/none cannot be used"),
+        ("client-certificate: ca.crt", "must be set together"),
+        ("tokenFile: none", "cannot use /home/me/none"),
     ] {
         let error = asking(&api, user).get::<Value>("/get").await.unwrap_err();
         assert!(

@@ -257,7 +257,7 @@ impl ObjectWatch {
             }
             if self.received.len() > ANSWER_MAX {
                 self.answer = None;
-                let problem = "an object is larger than any can be".to_owned();
+                let problem = "an object exceeds the maximum size".to_owned();
                 return Err(KubernetesError::UnexpectedResponse(problem));
             }
             let Some(answer) = &mut self.answer else {

@@ -57,9 +57,9 @@ impl SvidMetrics {
     /// Registers the metrics.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("svids_issued", "SVIDs issued", self.issued.clone());
-        let help = "SVIDs that were asked for and not issued, by the code of the error";
+        let help = "SVIDs requested but not issued, by error code";
         registry.register("svids_refused", help, self.refused.clone());
-        let help = "Time from a request to its SVIDs, where it got any";
+        let help = "Latency of requests that issued at least one SVID";
         registry.register("svid_issuing_seconds", help, self.seconds.clone());
     }
 

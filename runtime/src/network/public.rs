@@ -14,7 +14,7 @@ use super::{Address, BoxStream, Listener, Network, SocketPermissions};
 
 /// An error for a loopback, private or special-purpose address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{address} is this machine, or in a private network")]
+#[error("{address} is a local or private network address")]
 pub struct NotPublicError {
     address: Address,
 }

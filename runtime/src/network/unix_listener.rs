@@ -31,7 +31,7 @@ const BACKLOG: u32 = 1024;
 #[non_exhaustive]
 pub enum BindError {
     /// The path is too long for a socket address.
-    #[error("socket path has {length} bytes, at most {SOCKET_PATH_LEN_MAX} are possible: {}", path.display())]
+    #[error("socket path is {length} bytes long; the limit is {SOCKET_PATH_LEN_MAX}: {}", path.display())]
     PathTooLong {
         /// The requested path.
         path: PathBuf,
@@ -47,13 +47,13 @@ pub enum BindError {
         source: io::Error,
     },
     /// The path exists and is not a socket, so it is left alone.
-    #[error("a file that is not a socket is in the way at {}", path.display())]
+    #[error("{} already exists and is not a socket", path.display())]
     NotASocket {
         /// The requested path.
         path: PathBuf,
     },
     /// Another process is listening on the path.
-    #[error("another process listens on {}", path.display())]
+    #[error("another process is listening on {}", path.display())]
     InUse {
         /// The requested path.
         path: PathBuf,
@@ -201,7 +201,7 @@ impl UnixListener {
         };
         match again {
             Ok(again) => {
-                tracing::warn!(path = %path.display(), "the socket was removed: made it again");
+                tracing::warn!(path = %path.display(), "the socket was removed; recreated it");
                 self.listener = again.listener;
                 std::mem::replace(&mut self.file, again.file).forget();
                 self.reachable.send_replace(true);
@@ -209,7 +209,7 @@ impl UnixListener {
             Err(error) => {
                 let was_reachable = self.reachable.send_replace(false);
                 if was_reachable {
-                    tracing::error!(error = %describe_with_causes(&error), "the socket was removed and cannot be made again");
+                    tracing::error!(error = %describe_with_causes(&error), "the socket was removed and cannot be recreated");
                 }
             }
         }
@@ -234,7 +234,7 @@ fn create_parent(path: &Path, mode: u32) -> Result<u32, BindError> {
     let mode = found.mode() & 0o7777;
     if is_exposed(mode, found.uid(), nix::unistd::geteuid().as_raw()) {
         let (path, mode) = (parent.display(), format!("{mode:o}"));
-        tracing::warn!(%path, mode, "others can replace the socket in this folder");
+        tracing::warn!(%path, mode, "other users can replace the socket in this directory");
     }
     Ok(mode)
 }

@@ -36,10 +36,10 @@ impl ListenerMetrics {
         registry.register("connections_open", "Open connections", self.open.clone());
         let help = "Connections accepted";
         registry.register("connections_accepted", help, self.accepted.clone());
-        let help = "Connections closed because of a limit, by whose it is";
+        let help = "Connections closed because a limit was reached, by limit";
         let refused = self.connections_refused.clone();
         registry.register("connections_refused", help, refused);
-        let help = "Connections closed because they made no calls";
+        let help = "Connections closed because they were idle";
         registry.register(
             "connections_idle_closed",
             help,
@@ -49,8 +49,8 @@ impl ListenerMetrics {
         registry.register("handshakes_failed", help, self.handshakes_failed.clone());
         let help = "Failures to accept a connection";
         registry.register("accept_errors", help, self.accept_errors.clone());
-        let help = "Requests refused: too large, too slow, or too many bytes held, of requests or of answers that \
-                    nobody reads";
+        let help = "Requests rejected because they were too large or too slow, or because too many request or \
+             unread response bytes were buffered";
         let refused = self.requests_refused.clone();
         registry.register("requests_refused", help, refused);
     }

@@ -84,7 +84,9 @@ fn explain_certificate(
         TrustSource::System => host
             .outbound
             .ca_file_problem(&*host.disk)
-            .unwrap_or_else(|| format!("add {what} to a PEM file, and name that in SSL_CERT_FILE")),
+            .unwrap_or_else(|| {
+                format!("add {what} to a PEM file, and set SSL_CERT_FILE to that file")
+            }),
         _ => format!("add {what} to the CA file that is configured for this server"),
     };
     Some(match problem {

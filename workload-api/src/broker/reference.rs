@@ -43,7 +43,7 @@ pub enum ReferenceError {
         cause: io::Error,
     },
     /// The string is not a Kubernetes UID.
-    #[error("{0:?} is not the UID of a pod")]
+    #[error("{0:?} is not a valid pod UID")]
     Uid(String),
 }
 
@@ -104,7 +104,7 @@ impl WorkloadReference {
                 pid,
                 started_at: then,
             } if started_at(*pid).ok() != Some(*then) => {
-                Err(ClientError::NoWorkload(format!("process {pid} has ended")))
+                Err(ClientError::NoWorkload(format!("process {pid} has exited")))
             }
             _ => Ok(()),
         }
@@ -123,7 +123,7 @@ fn started_at(pid: i32) -> io::Result<u64> {
     let behind_name = text.rsplit_once(')').map(|(_, fields)| fields);
     let field = behind_name.and_then(|fields| fields.split_ascii_whitespace().nth(19));
     let started_at = field.and_then(|field| field.parse().ok());
-    started_at.ok_or_else(|| io::Error::other("/proc says nothing about it"))
+    started_at.ok_or_else(|| io::Error::other("it is not listed in /proc"))
 }
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ impl Client {
         if let Some(asked) = spiffe_id
             && let Some(other) = tokens.iter().find(|token| token.spiffe_id != *asked)
         {
-            let reason = format!("{} was not asked for", other.spiffe_id);
+            let reason = format!("{} was not requested", other.spiffe_id);
             return Err(ClientError::malformed("spiffe_id", reason));
         }
         Ok(first_of_each_hint(tokens, |token| &token.hint))

@@ -151,7 +151,8 @@ impl Service {
         match self {
             Self::Workload(api) => Ok(api.validate_jwtsvid(request).await?.into_inner()),
             Self::Broker(_) => Err(ClientError::Unsupported(
-                "the Broker API validates no tokens: verify them with the bundles".to_owned(),
+                "the Broker API does not validate tokens: verify them against the bundles"
+                    .to_owned(),
             )),
         }
     }

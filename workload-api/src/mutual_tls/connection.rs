@@ -32,7 +32,7 @@ pub struct Connection {
 /// In TLS 1.3 the client completes its handshake before the server verifies its certificate, so a rejection surfaces on
 /// a later read.
 #[derive(thiserror::Error)]
-#[error("the server refuses this process: is its SPIFFE ID one that the server admits?")]
+#[error("the server rejected this process: check that the server authorizes its SPIFFE ID")]
 struct RefusedByServer(#[source] TlsError);
 
 /// Kept readable, because `main` prints errors with `Debug`.
@@ -51,7 +51,7 @@ impl Connection {
             let certificate = Certificate::parse(leaf).ok()?;
             certificate.content.names.uris.first()?.parse().ok()
         });
-        let peer = peer.ok_or_else(|| io::Error::other("the peer showed no SPIFFE ID"))?;
+        let peer = peer.ok_or_else(|| io::Error::other("the peer presented no SPIFFE ID"))?;
         Ok(Self { stream, peer })
     }
 

@@ -113,7 +113,7 @@ async fn accept_all(
             Ok(accepted) => accepted,
             Err(error) if is_of_one_client(&error) => continue,
             Err(error) => {
-                tracing::warn!(%error, "no connection can be accepted now");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(EXHAUSTED_PAUSE).await;
                 continue;
             }
@@ -136,7 +136,7 @@ async fn accept_all(
         clients.spawn(async move {
             let greeted = tokio::select! {
                 greeted = handshake(client, tls) => greeted,
-                _ = ended => Err(io::Error::other("too many handshakes at once")),
+                _ = ended => Err(io::Error::other("too many concurrent handshakes")),
             };
             match greeted {
                 // Sending fails only if the listener was dropped.

@@ -102,7 +102,7 @@ fn x509_bundle(
         match BundleCertificate::parse(der) {
             Ok(anchor) => bundle.x509.push(anchor),
             Err(error) => {
-                tracing::debug!(trust_domain = %domain, %error, "an X.509 authority is left out");
+                tracing::debug!(trust_domain = %domain, %error, "skipping an X.509 authority");
             }
         }
     }
@@ -164,7 +164,7 @@ fn jwt_bundle(domain: &TrustDomain, jwks: &[u8], limits: &Limits) -> Result<Bund
         .map_err(|error| ClientError::malformed("bundles", error.to_string()))?;
     limits.check_authorities(bundle.jwt.len())?;
     for key in skipped {
-        tracing::debug!(trust_domain = %domain, index = key.index, error = %key.reason, "a JWT key is left out");
+        tracing::debug!(trust_domain = %domain, index = key.index, error = %key.reason, "skipping a JWT key");
     }
     Ok(bundle)
 }

@@ -66,7 +66,7 @@ impl X509Context {
             } else if authorities.get(domain) != Some(&identity.bundle) {
                 return Err(ClientError::malformed(
                     "bundle",
-                    format!("two for {domain}"),
+                    format!("conflicting bundles for {domain}"),
                 ));
             }
         }
@@ -162,7 +162,7 @@ fn checked(
     if *svid.spiffe_id() != identity.spiffe_id {
         return Err(ClientError::malformed(
             "spiffe_id",
-            "is not the one in the certificate",
+            "does not match the certificate",
         ));
     }
     bundles

@@ -81,7 +81,7 @@ async fn a_client_that_is_not_admitted_is_told_so_and_the_server_goes_on() {
     assert!(
         refused
             .to_string()
-            .contains("the server refuses this process"),
+            .contains("the server rejected this process"),
         "{refused}"
     );
     // The same SPIFFE ID, issued by an unrelated trust domain with the same name.

@@ -197,7 +197,7 @@ fn files_that_cannot_be_written_stay_and_are_written_later() {
     std::fs::rename(&tls, &aside).unwrap();
     std::fs::write(&tls, "in the way").unwrap();
     dev.register("second", &[]);
-    watching.complains("trying again in");
+    watching.complains("retrying in");
     assert_eq!(read(&aside.join("svid.0.key")), first, "the old files stay");
     std::fs::remove_file(&tls).unwrap();
     std::fs::rename(&aside, &tls).unwrap();

@@ -41,7 +41,7 @@ fn a_daemon_that_is_told_takes_over_its_log_filter_and_refuses_a_wrong_one() {
         filter(directory, daemon, pid, key, "inof");
         wait::wait_until("the wrong filter is refused", PATIENCE, || {
             log()
-                .contains("the configuration stays as it was")
+                .contains("keeping the previous configuration")
                 .then_some(())
         });
         assert!(

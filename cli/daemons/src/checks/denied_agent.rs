@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn only_the_last_words_of_an_agent_say_that_it_was_denied() {
-        let banned = "error[MM-2011]: the agent cannot go on\n  next: a token";
+        let banned = "error[MM-2011]: the agent cannot continue\n  next: a token";
         assert_eq!(denial(banned), Some("it is banned"));
         let later = format!("{banned}\n2026-12-22T10:00:00Z INFO the agent runs");
         assert_eq!(denial(&later), None);

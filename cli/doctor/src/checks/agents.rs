@@ -58,7 +58,7 @@ pub async fn findings(
             .collect();
         Finding::new("agent-names", Severity::Warning, all.join(", "))
             .with_reason(
-                "each gets the identities of all entries that have this name as their parent",
+                "each of them receives the identities of all entries whose parent is this name",
             )
             .fix(first.fix())
     });
@@ -130,11 +130,11 @@ fn is_missing(sight: &AgentSight, now: Timestamp) -> bool {
 
 fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding {
     if all > there && missing.is_empty() {
-        let what = "the agents are connected, or were a moment ago";
+        let what = "the agents are connected, or were connected recently";
         return Finding::ok("agents", what);
     }
     if all == 0 {
-        return Finding::ok("agents", "there is no agent, or each one is banned");
+        return Finding::ok("agents", "there are no agents, or all of them are banned");
     }
     if all <= there {
         return Finding::ok("agents", format!("all agents are connected ({all})"));
@@ -153,7 +153,7 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
         _ => (Severity::Warning, "agents are not connected to any server"),
     };
     Finding::new("agents", severity, format!("{what}: {named}{others}"))
-        .with_reason("their workloads keep their identities until these expire, and new ones get none")
+        .with_reason("their workloads keep their SVIDs until they expire, and new workloads get none")
         .fix(format!(
             "start them: {start}. `mintmark agent prune --expired-for 30d` removes those that are permanently offline"
         ))
@@ -165,8 +165,10 @@ fn without_quorum(finding: Finding) -> Finding {
         return finding;
     }
     Finding::new("agents", Severity::Info, finding.what)
-        .with_reason("servers without a quorum do not accept agents, so these may well be running")
-        .fix("follow the `quorum` finding first: running agents then reconnect automatically")
+        .with_reason(
+            "servers without a quorum do not accept agents, so the agents may still be running",
+        )
+        .fix("fix the `quorum` finding first: running agents then reconnect automatically")
 }
 
 fn described(sight: &AgentSight) -> String {

@@ -37,19 +37,19 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
     })?;
     let retention = retention_period(status.settings.as_ref());
     let Some(days) = days_until_full(&growth, free, retention) else {
-        let size = |bytes| format!("the audit log takes {}", megabytes(bytes));
+        let size = |bytes| format!("the audit log uses {}", megabytes(bytes));
         return own_log.map(|log| Finding::ok("audit-log", size(log.bytes)));
     };
     let daily = growth.leaves_per_day.saturating_mul(growth.bytes_per_leaf);
     let what = format!(
-        "new audit events take {} a day: the disk is full in {days} days",
+        "the audit log grows by {} a day: the disk will be full in {days} days",
         megabytes(daily)
     );
     if days >= HEADROOM_MIN_DAYS {
         return Some(Finding::ok("audit-log", what));
     }
     let finding = Finding::new("audit-log", Severity::Warning, what);
-    let finding = finding.with_reason("a server with a full disk stops");
+    let finding = finding.with_reason("a server stops when its disk is full");
     Some(finding.fix(advice(&growth, free, daily)))
 }
 
@@ -59,7 +59,8 @@ fn advice(growth: &AuditGrowth, free: u64, daily: u64) -> String {
     let enlarge = format!("enlarge the disk; a year takes {year} (docs/runbooks/full-disk.md)");
     if growth.erasure_behind {
         return format!(
-            "{enlarge}; erasure is behind: it waits for every server and audit sink, see the findings `quorum` and `audit sinks`"
+            "{enlarge}; erasure is behind because it waits for every server and audit sink: see the `quorum` and \
+             `audit sinks` findings"
         );
     }
     let is_enough = |days: &u64| {

@@ -38,11 +38,12 @@ pub fn upstream_finding(trouble: &Trouble) -> Option<Finding> {
         "upstream-ends" => (
             Severity::Warning,
             "the authorities that it signed expire with it, and issuance then stops",
-            "renew the upstream's certificate, and update the files that `upstream` in the server's configuration names; the cluster then rotates its authority automatically",
+            "renew the upstream certificate and update the files set in `upstream` in the server's \
+             configuration; the cluster then rotates its authority automatically",
         ),
         "upstream-differs" => (
             Severity::Warning,
-            "the leader's configuration decides who signs the next authority",
+            "the leader's configuration determines which CA signs the next authority",
             "give every server the same `upstream` section, and restart the changed ones one by one; if this finding remains, run `mintmark authority prepare x509`",
         ),
         "upstream-import" => (
@@ -93,7 +94,7 @@ fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
     }
     let (waits, fix) = match listed.missing.first() {
         Some(first) => (
-            format!(", and the next one waits for {first}"),
+            format!(", and the next one is waiting for {first}"),
             format!("start {first}: the next authority is then activated automatically"),
         ),
         None => (
@@ -104,7 +105,7 @@ fn rotation(listed: &ListAuthoritiesResponse, now: Timestamp) -> Finding {
     };
     let what = format!("an authority expires at {expires}{waits}");
     Finding::new("authorities", Severity::Critical, what)
-        .with_reason("without a successor nothing is issued any more")
+        .with_reason("issuance stops unless a new authority replaces it")
         .fix(fix)
 }
 
@@ -139,7 +140,9 @@ fn development(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
             Severity::Warning,
             "this is a development cluster",
         )
-        .with_reason("its authorities are marked as such, and others may refuse them")
+        .with_reason(
+            "its authorities are marked for development, and other parties may reject them",
+        )
         .fix("mintmark cluster settings --development false");
     }
     let mark = DEVELOPMENT_SUBJECT_MARKER.as_bytes();
@@ -150,7 +153,8 @@ fn development(listed: &ListAuthoritiesResponse, status: &Status) -> Finding {
     match listed.authorities.iter().find(is_marked) {
         Some(marked) => {
             let until = Timestamp::from_unix_millis(marked.not_after_ms);
-            let what = format!("an authority is marked for development, until {until} at most");
+            let what =
+                format!("an authority is marked for development, until {until} at the latest");
             Finding::new("development", Severity::Info, what).fix("mintmark authority prepare x509")
         }
         None => Finding::ok("development", "no authority is marked for development"),

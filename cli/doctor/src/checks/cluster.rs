@@ -106,7 +106,7 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
         _ => return Finding::ok("backup", format!("the last backup was made at {made}")),
     };
     Finding::new("backup", Severity::Warning, what)
-        .with_reason("if the disks of all servers are lost, so are the authorities, the entries and the audit log")
+        .with_reason("losing the disks of all servers would lose the authorities, the entries and the audit log")
         .fix(
             "on your own machine, run `mintmark backup keygen backup.key`; then on a server, with the recipient that it \
              prints, `mintmark backup create cluster.backup --recipient RECIPIENT`",
@@ -123,9 +123,9 @@ fn restore(status: &Status) -> Option<Finding> {
             "agents have SVIDs of which the servers have no record, as after a restore of their disks",
         )
         .fix(
-            "if you restored an older copy on purpose, run `mintmark cluster confirm-restore --audit FILE` with a copy of \
-             the audit log, or `mintmark cluster confirm-restore --accept-lost-denials` without one; if not, see \
-             `mintmark help MM-1325`",
+            "if you restored an older copy intentionally, run `mintmark cluster confirm-restore --audit FILE` \
+             with a copy of the audit log, or `mintmark cluster confirm-restore --accept-lost-denials` without \
+             one; otherwise, see `mintmark help MM-1325`",
         );
     Some(finding)
 }
@@ -147,7 +147,7 @@ fn compromise(status: &Status) -> Finding {
     let finding = Finding::new(
         "compromise",
         Severity::Critical,
-        "the trust-domain key is not replaced yet",
+        "the trust-domain key has not been replaced yet",
     )
     .with_reason("an attacker who compromised the removed server can still impersonate a server");
     if down.is_empty() {
@@ -181,7 +181,7 @@ fn witnesses(status: &Status) -> Finding {
         };
         let why = match is_strict {
             true => "new identities are refused until they do",
-            false => "no third party can verify that the log is unchanged since then",
+            false => "no third party can verify that the log has not changed since then",
         };
         let what = format!("too few witnesses have cosigned the audit log for {missing}: {absent}");
         return Finding::new("witnesses", severity, what)
@@ -189,7 +189,7 @@ fn witnesses(status: &Status) -> Finding {
             .fix(WITNESS_ADVICE);
     }
     if !absent.is_empty() && has_quorum(&found) {
-        let what = format!("a witness does not cosign the audit log: {absent}");
+        let what = format!("a witness is not cosigning the audit log: {absent}");
         return Finding::new("witnesses", Severity::Info, what)
             .with_reason("the other witnesses still form a quorum");
     }
@@ -197,15 +197,15 @@ fn witnesses(status: &Status) -> Finding {
         let left = DurationText(Duration::from_secs(
             settings.limit_seconds.saturating_sub(found.missing_seconds),
         ));
-        let what = format!("too few witnesses cosign the audit log: {absent}");
+        let what = format!("too few witnesses are cosigning the audit log: {absent}");
         let (severity, why) = match is_strict {
             true => (
                 Severity::Critical,
-                "when the grace period ends, new identities are refused",
+                "new identities will be refused when the grace period ends",
             ),
             false => (
                 Severity::Warning,
-                "no third party can verify that the log stays unchanged meanwhile",
+                "in the meantime, no third party can verify that the log is unchanged",
             ),
         };
         return Finding::new("witnesses", severity, format!("{what}; {left} are left"))
@@ -217,7 +217,7 @@ fn witnesses(status: &Status) -> Finding {
         let what = "not every witness has cosigned the audit log yet";
         return Finding::new("witnesses", Severity::Info, what);
     }
-    Finding::ok("witnesses", "the witnesses cosign the audit log")
+    Finding::ok("witnesses", "the witnesses are cosigning the audit log")
 }
 
 /// Returns true if the healthy witnesses still form a quorum.
@@ -240,20 +240,20 @@ fn pins(status: &Status) -> Finding {
     let pin = hex::encode(&status.trust_domain_key_pin);
     let what = format!("the configuration of {first}{more} pins an earlier trust-domain key");
     Finding::new("pins", Severity::Warning, what)
-        .with_reason("such an agent cannot reconnect after an outage that outlasts its bundle")
+        .with_reason("an agent with an outdated pin cannot reconnect if its bundle expires during an outage")
         .fix(format!(
-            "write trust_domain_key = \"{pin}\" into its configuration, in place of the old one, and restart it"
+            "set trust_domain_key = \"{pin}\" in its configuration, replacing the old pin, and restart it"
         ))
 }
 
 fn upgrade(status: &Status) -> Finding {
     match UpgradeProgress::from_status(status) {
-        UpgradeProgress::Finished => Finding::ok("upgrade", "no upgrade is under way"),
+        UpgradeProgress::Finished => Finding::ok("upgrade", "no upgrade is in progress"),
         UpgradeProgress::ReadyForFormatVersion(_) => Finding::new("upgrade", Severity::Info, "an upgrade is not finished")
             .with_reason("it finishes automatically a day after the last server was upgraded; until then you can downgrade")
             .fix("mintmark cluster finish-upgrade"),
         UpgradeProgress::WaitingForServers(servers) => {
-            let what = format!("an upgrade waits for {}", servers.join(", "));
+            let what = format!("an upgrade is waiting for {}", servers.join(", "));
             Finding::new("upgrade", Severity::Info, what)
                 .with_reason("these servers run an older release, or have not reported their version")
                 .fix("upgrade them, and start those that are down")
@@ -265,14 +265,14 @@ fn open_files(status: &Status, restart: &str) -> Option<Finding> {
     // Older servers do not report the limit.
     let limit = Some(status.open_files_max).filter(|limit| *limit > 0)?;
     if limit >= OPEN_FILES_MIN {
-        let what = format!("the server may open {limit} files");
+        let what = format!("the server's open-file limit is {limit}");
         return Some(Finding::ok("open-files", what));
     }
-    let what = format!("the server may open only {limit} files");
+    let what = format!("the server's open-file limit is only {limit}");
     let finding = Finding::new("open-files", Severity::Warning, what)
-        .with_reason("each connection of an agent needs one or two")
+        .with_reason("each agent connection needs one or two file descriptors")
         .fix(format!(
-            "allow it 65536 (LimitNOFILE= in systemd, `ulimit -n` in a shell), then {restart}"
+            "raise the limit to 65536 (LimitNOFILE= in systemd, `ulimit -n` in a shell), then {restart}"
         ));
     Some(finding)
 }

@@ -26,9 +26,9 @@ pub fn failed_request_finding(failure: &Failure, restart: &str) -> Finding {
             "it is reachable, but you are not authorized to read the cluster's status: {reason}"
         );
         return Finding::new("running", Severity::Info, what).fix(
-            "ask an operator with the role auditor, security or admin to run `mintmark doctor`",
+            "ask an operator with the auditor, security or admin role to run `mintmark doctor`",
         );
     }
-    let what = format!("it does not answer: {reason}");
+    let what = format!("it is not responding: {reason}");
     Finding::new("running", Severity::Critical, what).fix(restart)
 }

@@ -29,7 +29,7 @@ pub struct ScannedEntries {
 pub async fn scan(channel: Channel) -> ScannedEntries {
     let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut entries, mut page_token) = (Vec::new(), String::new());
-    let mut interruption = Some("`doctor` reads no more".to_owned());
+    let mut interruption = Some("`doctor` reached its page limit".to_owned());
     for _ in 0..PAGES_MAX {
         let request = ListEntriesRequest {
             filter: None,

@@ -33,12 +33,12 @@ fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
         return None;
     }
     let since = Timestamp::from_unix_millis(status.failing_since_ms);
-    let what = format!("fetching the bundle of {domain} has failed since {since}: {problem}");
+    let what = format!("fetching the bundle of {domain} has been failing since {since}: {problem}");
     let is_permanent = is_trust_problem(problem);
     let (severity, why) = match status.has_bundle {
         false => (
             Severity::Warning,
-            "workloads cannot verify any of its identities yet",
+            "workloads cannot verify any of its SVIDs yet",
         ),
         true if !is_permanent && now.since(since) < OUTAGE_MAX => {
             (Severity::Info, "workloads keep the last bundle")
@@ -55,8 +55,9 @@ fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
     let fix = match is_permanent {
         false => format!("mintmark federation refresh {domain}"),
         true if uses_web_pki => format!(
-            "ask its operators what changed. Add a private CA of their endpoint to `federation.ca`. If they rebuilt \
-             their cluster, run `mintmark federation accept {domain} --bundle FILE` with their new bundle"
+            "ask its operators what changed. If their endpoint uses a private CA, add it to `federation.ca`. If \
+             they rebuilt their cluster, run `mintmark federation accept {domain} --bundle FILE` with their new \
+             bundle"
         ),
         true => format!(
             "get a new invitation from its operators over an authenticated channel, and run `mintmark federation accept \
@@ -83,7 +84,7 @@ fn keys_finding(status: &Domain) -> Option<Finding> {
         ),
         (false, false) => (
             format!("workloads do not receive some keys of {domain}: {dropped}"),
-            "they reject the identities that these keys sign",
+            "they reject SVIDs signed by these keys",
         ),
     };
     let update = match status.endpoint {

@@ -106,7 +106,7 @@ async fn compare(issuer: &str, bundle: &Bundle, host: &Host) -> Result<(), (Stri
         .map_err(|what| (what, unserved))?;
     if discovery.issuer != issuer {
         let what = format!(
-            "{address} names the issuer {:?}, not {issuer:?}",
+            "{address} reports the issuer {:?}, not {issuer:?}",
             discovery.issuer
         );
         return Err((
@@ -122,10 +122,10 @@ async fn compare(issuer: &str, bundle: &Bundle, host: &Host) -> Result<(), (Stri
     match keys.key_ids().find(|kid| !is_listed(kid)) {
         None => Ok(()),
         Some(missing) => {
-            let what = format!("{} lacks the key {missing}", discovery.jwks_uri);
+            let what = format!("{} is missing the key {missing}", discovery.jwks_uri);
             Err((
                 what,
-                "if it still does in ten minutes, look for a copy or a cache in front of the servers",
+                "if it is still missing in ten minutes, check for a stale copy or cache in front of the servers",
             ))
         }
     }
@@ -185,7 +185,7 @@ fn subject_finding(longest: &str) -> Finding {
     Finding::new(TOKENS_FINDING_ID, Severity::Info, what)
         .with_reason("Google accepts subjects of at most 127 bytes")
         .fix(format!(
-            "give workloads that sign in at Google a shorter ID; {GUIDE}"
+            "use a shorter SPIFFE ID for workloads that authenticate to Google; {GUIDE}"
         ))
 }
 
@@ -244,9 +244,13 @@ mod tests {
             compared.map_or_else(|(what, _)| what, |()| String::new())
         };
         assert_eq!(problem("first").await, "");
-        assert!(problem("second").await.contains("lacks the key second"));
+        assert!(
+            problem("second")
+                .await
+                .contains("is missing the key second")
+        );
         provider.behaviour().says_to_be = Some(format!("{}/", provider.issuer));
-        assert!(problem("first").await.contains("names the issuer"));
+        assert!(problem("first").await.contains("reports the issuer"));
         provider.behaviour().is_down = true;
         assert!(problem("first").await.contains("503"));
     }

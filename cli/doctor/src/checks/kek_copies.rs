@@ -48,7 +48,7 @@ fn copy_finding(copy: &KekCopy, is_sealed: bool, has_spare: bool) -> Finding {
         ),
         (false, false) => (
             Severity::Critical,
-            "the server issues as long as it runs, but would be sealed after a restart: do not restart it",
+            "the server keeps issuing while it runs, but would be sealed after a restart: do not restart it",
         ),
         (false, true) => (
             Severity::Warning,
@@ -56,7 +56,7 @@ fn copy_finding(copy: &KekCopy, is_sealed: bool, has_spare: bool) -> Finding {
         ),
     };
     let since = time(copy.failing_since_ms);
-    let what = format!("{name} has failed since {since}: {}", copy.error);
+    let what = format!("{name} has been failing since {since}: {}", copy.error);
     Finding::new("key-service", severity, what)
         .with_reason(reason)
         .fix(&copy.next_step)

@@ -7,20 +7,22 @@ use crate::finding::{Finding, Severity};
 const CONNECTION_LIMIT: &str = "connection-limit";
 const CONNECTION_OVERLOAD: &str = "connection-overload";
 
-const RAISE_LIMIT: &str = "if the clients are legitimate, raise the setting that the message names in the server's \
-    configuration (and the open-file limit, LimitNOFILE= in systemd, if it names that too), then restart one server at a time";
+const RAISE_LIMIT: &str = "if the clients are legitimate, raise the reported setting in the server's configuration (and \
+     the open-file limit, LimitNOFILE= in systemd, if that is reported too), then restart one \
+     server at a time";
 
 /// The finding for a trouble that is about a limit.
 pub fn finding(trouble: &Trouble) -> Option<Finding> {
     let what = trouble.what.as_str();
     let limit = || Finding::new("limits", Severity::Warning, what).fix(RAISE_LIMIT);
     match trouble.id.as_str() {
-        CONNECTION_LIMIT => Some(limit().with_reason("agents that are refused get no SVIDs from this server")),
-        "rate-limit" => Some(limit().with_reason("the callers get MM-1107 and have to wait")),
+        CONNECTION_LIMIT => Some(limit().with_reason("rejected agents get no SVIDs from this server")),
+        "rate-limit" => Some(limit().with_reason("callers receive MM-1107 and must wait")),
         "overload" | CONNECTION_OVERLOAD => Some(
             Finding::new("overload", Severity::Warning, what)
                 .with_reason("agents retry, and expiring SVIDs are renewed first; the load from a mass enrolment or a CA rotation is temporary")
-                .fix("wait, and do not restart the server: its agents would all reconnect. If it lasts, add a server or CPU"),
+                .fix("wait, and do not restart the server: its agents would all reconnect. If the load \
+                     persists, add a server or more CPU"),
         ),
         _ => None,
     }
@@ -38,12 +40,12 @@ pub fn qualify_agents_finding(status: &Status, agents: Finding) -> Finding {
     match status.members.iter().find(is_refusing) {
         Some(member) if agents.severity == Severity::Ok => {
             let what = format!(
-                "agents may be unable to connect: {} refuses connections",
+                "agents may be unable to connect: {} is refusing connections",
                 member.name
             );
             Finding::new("agents", Severity::Warning, what)
                 .with_reason("agents that have never connected are not counted")
-                .fix("follow the finding `limits` or `overload`")
+                .fix("see the `limits` or `overload` finding")
         }
         _ => agents,
     }

@@ -81,7 +81,7 @@ fn audit_event_findings(health: &Health) -> impl Iterator<Item = Finding> {
     let lost = (lost > 0).then(|| {
         let what = format!("audit events are lost on all servers: {lost}");
         Finding::new("audit-events", Severity::Warning, what)
-            .with_reason("a disk damaged them, and only their hashes remain; the log still verifies")
+            .with_reason("they were corrupted on disk, and only their hashes remain; the log still verifies")
             .fix("check the disks, and keep the older backups and audit copies that still contain these events")
     });
     missing.into_iter().chain(lost)
@@ -92,19 +92,20 @@ pub(crate) fn sealed_vault_finding(health: Option<&Health>, kek_location_hint: &
     let (what, fix) = match kek.is_some_and(|kek| !kek.copies.is_empty()) {
         true => (
             "the server is sealed: no key service has unwrapped its key-encryption key",
-            "follow any one of the `key-service` findings: the server then unseals automatically. Do not restart the other servers",
+            "fix any one of the `key-service` findings: the server then unseals automatically. Do not restart \
+             the other servers",
         ),
         false => ("the key-encryption key is missing", kek_location_hint),
     };
     Finding::new("vault", Severity::Critical, what)
-        .with_reason("this server replicates the log, but issues nothing")
+        .with_reason("this server replicates the log, but cannot issue SVIDs")
         .fix(fix)
 }
 
 pub(crate) fn wrong_clock_finding(offset_ms: i64) -> Finding {
     let what = format!("the clock is off by {offset_ms} ms");
     Finding::new("clock", Severity::Critical, what)
-        .with_reason("this server neither leads nor issues")
+        .with_reason("this server cannot become leader or issue SVIDs")
         .fix("timedatectl set-ntp true")
 }
 
@@ -124,26 +125,27 @@ pub fn check_disk_space(free_bytes: u64, total_bytes: u64) -> Option<Finding> {
     }
     if is_full(free_bytes, total_bytes) {
         return Some(full_disk_finding(
-            "free some space on it, but delete nothing in the server's data directory; then start the server",
+            "free some space on it without deleting anything in the server's data directory; then start the \
+             server",
         ));
     }
     let percent = free_bytes
         .saturating_mul(100)
         .checked_div(total_bytes)
         .unwrap_or(0);
-    let what = format!("the disk with the server's data has only {percent}% left");
+    let what = format!("the server's data disk has only {percent}% left");
     Some(
         Finding::new("disk-space", Severity::Warning, what)
-            .with_reason("a server with a full disk stops")
-            .fix("free some space on it, but delete nothing in the server's data directory"),
+            .with_reason("a server stops when its disk is full")
+            .fix("free some space on it without deleting anything in the server's data directory"),
     )
 }
 
 pub fn full_disk_finding(fix: impl Into<String>) -> Finding {
-    let what = "the disk with the server's data is full";
+    let what = "the server's data disk is full";
     Finding::new("disk-space", Severity::Critical, what)
         .with_reason(
-            "a server with a full disk stops, and can start again when there is free space; nothing is lost",
+            "a server stops when its disk is full, and can be restarted once there is free space; no data is lost",
         )
         .fix(fix)
 }
@@ -185,27 +187,29 @@ pub fn failed_job_finding(trouble: &Trouble) -> Finding {
         "backup" => (
             "backup-failed",
             Severity::Warning,
-            "if the disks of all servers are lost, so are all changes since the previous backup",
+            "losing the disks of all servers would lose all changes since the previous backup",
             "run `mintmark doctor` on that machine: it shows how to give the server a writable directory",
         ),
         "detection-rules" => (
             "detection rules",
             Severity::Warning,
-            "the other rules work, and nothing else waits for them",
+            "the other rules still work, and nothing else is affected",
             "correct the file in the `detections_dir` of the server's configuration, then restart the server; \
              `mintmark audit detect --rules FILE` validates it first",
         ),
         "bundle-endpoint" => (
             "federation",
             Severity::Warning,
-            "other trust domains cannot fetch this one's bundle here, and so do not learn its next authorities",
-            "correct the files that `federation.certificate` and `federation.key` in the server's configuration name; the server reloads them automatically",
+            "other trust domains cannot fetch the trust bundle from this server, so they miss its new authorities",
+            "fix the files set in `federation.certificate` and `federation.key` in the server's configuration; \
+             the server reloads them automatically",
         ),
         "openid-listener" => (
             "issuer",
             Severity::Warning,
             "external services cannot fetch this cluster's keys here, and reject its JWT-SVIDs once their caches expire",
-            "correct the files that `openid.certificate` and `openid.key` in the server's configuration name; the server reloads them automatically",
+            "fix the files set in `openid.certificate` and `openid.key` in the server's configuration; the \
+             server reloads them automatically",
         ),
         // An unknown problem from a newer server.
         _ => ("server", Severity::Warning, "", "fix the reported problem"),

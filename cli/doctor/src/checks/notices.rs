@@ -23,7 +23,7 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
         let finding = Finding::new("backup-failed", Severity::Warning, what);
         findings.push(
             finding
-                .with_reason("if the disks of all servers are lost, so are all changes since the previous backup")
+                .with_reason("losing the disks of all servers would lose all changes since the previous backup")
                 .fix("make that directory writable for the server, or free space in it: the server retries every minute. Or set `backup.dir` to another directory, and restart the server"),
         );
     }
@@ -37,13 +37,13 @@ fn unconfirmed(status: &Status) -> Option<Finding> {
         (_, 0) => (
             Severity::Info,
             format!(
-                "{count} critical actions were done without approval, and have to be confirmed within a day"
+                "critical actions performed without approval that must be confirmed within a day: {count}"
             ),
         ),
         _ => (
             Severity::Warning,
             format!(
-                "{overdue} critical actions were done without approval, and were not confirmed within a day"
+                "critical actions performed without approval that were not confirmed within a day: {overdue}"
             ),
         ),
     };
@@ -82,7 +82,7 @@ fn split(part: &OtherPart, status: &Status, stop: &str) -> Finding {
     } else {
         (
             format!("{name} at {address} and this server have diverged"),
-            format!("decide which of them stays, and stop the other; then see {RUNBOOK}"),
+            format!("decide which one to keep, and stop the other; then see {RUNBOOK}"),
         )
     };
     Finding::new("split", Severity::Critical, what)

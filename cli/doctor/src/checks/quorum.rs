@@ -31,14 +31,15 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         let names = names(&silent_voters);
         let what = format!("nothing is issued, because most servers are unreachable: {names}");
         return Finding::new("quorum", Severity::Critical, what)
-            .with_reason("workloads keep their identities until these expire; nothing is lost")
+            .with_reason("workloads keep their SVIDs until they expire; no data is lost")
             .fix(start(&silent_voters, path));
     }
     if status.leader == 0 && silent_voters.is_empty() {
         return Finding::new("quorum", Severity::Critical, "there is no leader")
-            .with_reason("nothing can be changed or issued")
+            .with_reason("the cluster cannot accept changes or issue SVIDs")
             .fix(
-                "wait ten seconds for the election, then repeat `mintmark doctor`: if there is still no leader, it reports which clock is wrong",
+                "wait ten seconds for the election, then run `mintmark doctor` again: if there is still no \
+                 leader, it reports which clock is wrong",
             );
     }
     let commit = CommitOutcome::from_status(status);
@@ -60,11 +61,9 @@ fn quorum(status: &Status, path: &Path) -> Finding {
             "the quorum is not affected, and agents use the other servers; but CA rotation, key replacement, the end of \
              an upgrade and the erasure of audit events wait for every server"
         }
-        1 => {
-            "when one more fails, nothing is issued any more; and CA rotation waits for every server"
-        }
+        1 => "issuance stops if one more server fails, and CA rotation waits for every server",
         _ => {
-            "the more servers are down, the fewer may still fail; and CA rotation waits for every server"
+            "each server that is down reduces fault tolerance, and CA rotation waits for every server"
         }
     };
     let mut fix = start(&silent, path);
@@ -83,13 +82,13 @@ fn quorum(status: &Status, path: &Path) -> Finding {
 /// Returns the finding for a failed commit despite enough reachable voters.
 fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path) -> Finding {
     let fix = match silent_voters {
-        [] => "repeat `mintmark doctor` in ten seconds, in case a leader was being elected; if it fails again, follow the \
-               warnings about individual servers, or check the leader's log, disk and network"
+        [] => "run `mintmark doctor` again in ten seconds, in case a leader was being elected; if it still \
+             fails, see the warnings about individual servers, or check the leader's log, disk and network"
             .to_owned(),
         silent => start(silent, path),
     };
     Finding::new("quorum", Severity::Critical, commit.to_string())
-        .with_reason("nothing can be changed or issued through this server")
+        .with_reason("this server cannot accept changes or issue SVIDs")
         .fix(fix)
 }
 
@@ -121,7 +120,7 @@ fn servers(status: &Status) -> Finding {
     let kind = if non_voters == 0 { "" } else { "voting " };
     let what = match voters {
         0 | 1 => format!("there is only one {kind}server"),
-        2 => format!("there are only two {kind}servers, and both have to run"),
+        2 => format!("there are only two {kind}servers, and both must be running"),
         _ => {
             let mut what = format!("there are {voters} {kind}servers");
             if non_voters > 0 {
@@ -131,7 +130,9 @@ fn servers(status: &Status) -> Finding {
         }
     };
     Finding::new("servers", Severity::Warning, what)
-        .with_reason("with three, one may fail, and a damaged disk loses nothing")
+        .with_reason(
+            "three servers tolerate the failure of one, and a damaged disk causes no data loss",
+        )
         .fix("mintmark token server")
 }
 

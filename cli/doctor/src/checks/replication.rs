@@ -17,7 +17,9 @@ pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
     let figures = ReplicationFigures::of(member, status.leader);
     let slows = match member.voter {
         true => "every SVID and change waits for a majority of the voters",
-        false => "agents of this server wait longer for SVIDs; other servers are not affected",
+        false => {
+            "agents connected to this server wait longer for SVIDs; other servers are not affected"
+        }
     };
     let probe = status.commit_probe.as_ref();
     let is_stalled = probe.is_some_and(|probe| !probe.committed);
@@ -35,11 +37,7 @@ pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
     {
         let what = format!("syncing the Raft log takes {ms:.0} ms");
         let finding = Finding::new("sync", Severity::Warning, what).with_reason(slows);
-        found.push(
-            finding.fix(
-                "move the server's data directory to a local SSD that nothing else keeps busy",
-            ),
-        );
+        found.push(finding.fix("move the server's data directory to a dedicated local SSD"));
     }
     found
 }

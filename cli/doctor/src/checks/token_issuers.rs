@@ -32,7 +32,8 @@ fn keys_finding(issuer: &TokenIssuer) -> Option<Finding> {
     };
     let what = format!("issuer {} has unusable keys: {skipped}", issuer.name);
     let finding = Finding::new("issuer-keys", Severity::Warning, what)
-        .with_reason("tokens that are signed with these keys are rejected")
-        .fix("correct the keys or remove them from the file, and repeat `mintmark issuer add` with `--keys FILE --replace`");
+        .with_reason("tokens signed with these keys are rejected")
+        .fix("fix the keys or remove them from the file, and run `mintmark issuer add` again with `--keys FILE \
+             --replace`");
     Some(finding)
 }

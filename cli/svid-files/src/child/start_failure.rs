@@ -40,21 +40,21 @@ fn advice(program: &str, kind: ErrorKind, disk: &dyn Disk) -> String {
     }
     match (kind, has_path) {
         (NotFound, _) if program.contains(' ') => {
-            format!("write the command without quotation marks around it: {program}")
+            format!("remove the quotation marks around the command: {program}")
         }
         (ArgumentListTooLong, _) => {
             "shorten the arguments and variables; pass large secrets with --secret-file".to_owned()
         }
         (PermissionDenied, true) if Path::new(program).is_dir() => {
-            "it is a directory: name a program instead".to_owned()
+            "it is a directory: specify a program instead".to_owned()
         }
         (PermissionDenied, true) => format!("chmod +x {}", quote(program)),
         (NotFound, true) => {
-            "check the path. If it is right, the first line of the script names a program that is not there"
+            "check the path. If it is correct, the interpreter in the first line of the script does not exist"
                 .to_owned()
         }
         (NotFound | PermissionDenied, false) => {
-            format!("install it, or write its path, such as ./{program}")
+            format!("install it, or specify its path, such as ./{program}")
         }
         _ => "if it is a script, start it with a line such as #!/bin/sh".to_owned(),
     }
@@ -75,7 +75,7 @@ fn script_fault(program: &str, disk: &dyn Disk) -> Option<String> {
     let line = start.split(|byte| *byte == b'\n').next()?;
     (line.starts_with(b"#!") && line.ends_with(b"\r")).then(|| {
         let program = quote(program);
-        format!("the script has Windows line ends: sed -i 's/\\r$//' {program}")
+        format!("the script has Windows line endings: sed -i 's/\\r$//' {program}")
     })
 }
 
@@ -110,7 +110,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let script = folder.path().join("run.sh");
         for (text, says) in [
-            ("#!/bin/sh\r\ntrue\r\n", "Windows line ends: sed -i"),
+            ("#!/bin/sh\r\ntrue\r\n", "Windows line endings: sed -i"),
             ("\u{feff}#!/bin/sh\ntrue\n", "byte order mark"),
             ("#!/no/such\ntrue\n", "check the path"),
         ] {

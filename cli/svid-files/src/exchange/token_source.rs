@@ -94,12 +94,12 @@ impl TokenSource {
             )
         } else if is_set("KUBERNETES_SERVICE_HOST") {
             format!(
-                "mount a token of the pod's service account for the audience {audience} at {MOUNTED_TOKEN_PATH}"
+                "mount a service account token with the audience {audience} at {MOUNTED_TOKEN_PATH}"
             )
         } else {
-            "name a file that holds one with --token-file".to_owned()
+            "pass a token file with --token-file".to_owned()
         };
-        let what = "this job has no token that could be exchanged";
+        let what = "this job has no token to exchange";
         Err(Failure::new("MM-3671", Exit::NotFound, what).with_next_step(next))
     }
 

@@ -258,7 +258,8 @@ impl OpenBaoSession {
         let (path, body) = ("auth/token/revoke-self", json!({}));
         if let Err(rejection) = self.server.send(path, Some(&body), Some(&self.token)).await {
             print_note(&format!(
-                "warning: cannot revoke the login to {}, so it and its credentials last until they expire: {}",
+                "warning: cannot revoke the login to {}, so the login and its credentials remain valid until \
+                 they expire: {}",
                 self.server, rejection.reason
             ));
         }
@@ -299,7 +300,8 @@ impl Server {
         let settings = args.resolve(product, &environment)?;
         for other in products {
             if args.resolve(*other, &environment)? != settings {
-                let what = "the vault: and bao: references lead to different servers or namespaces";
+                let what =
+                    "the vault: and bao: references point to different servers or namespaces";
                 return Err(misconfigured(what.to_owned())
                     .with_reason("the VAULT_* and BAO_* variables differ")
                     .with_next_step("nest two `mintmark run` commands, one for each server"));
@@ -384,7 +386,7 @@ impl Server {
 
     fn failure(&self, operation: &str, rejection: &Rejection) -> Failure {
         let what = match rejection.exit {
-            Exit::Denied => format!("{self} does not let this process {operation}"),
+            Exit::Denied => format!("{self} does not allow this process to {operation}"),
             _ => format!("cannot {operation} in {self}"),
         };
         let failure = Failure::new("MM-3752", rejection.exit, what).with_reason(&rejection.reason);

@@ -44,13 +44,15 @@ pub enum SecretSource {
 /// An error parsing a binding.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SecretBindingError {
-    #[error("write VARIABLE=SECRET, such as PGPASSWORD=db-password")]
+    #[error("use the format VARIABLE=SECRET, such as PGPASSWORD=db-password")]
     MissingEqualsSign,
-    #[error("a variable has letters, digits and _, and does not begin with a digit")]
+    #[error(
+        "a variable name may contain only letters, digits and _, and must not start with a digit"
+    )]
     InvalidVariableName,
     #[error("{0}")]
     InvalidSecretName(#[from] SecretNameError),
-    #[error("write the path and the field, such as vault:database/creds/app#password")]
+    #[error("specify the path and the field, such as vault:database/creds/app#password")]
     InvalidOpenBaoReference,
 }
 
@@ -101,7 +103,7 @@ impl SecretBinding {
         let reason = if value.contains(&0) {
             "it contains a NUL byte"
         } else if variable.len() + value.len() + 2 > VARIABLE_BYTES_MAX {
-            "a variable holds less than 128 KiB"
+            "an environment variable must be smaller than 128 KiB"
         } else {
             if std::str::from_utf8(value).is_err() {
                 print_note(&format!(
@@ -110,7 +112,7 @@ impl SecretBinding {
             }
             return Ok(OsStr::from_bytes(value));
         };
-        let what = format!("the secret for {variable} cannot be in a variable");
+        let what = format!("the secret for {variable} cannot be passed in an environment variable");
         Err(Failure::new("MM-3750", Exit::Usage, what)
             .with_reason(reason)
             .with_next_step("use --secret-file instead of --secret"))

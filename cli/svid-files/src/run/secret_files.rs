@@ -181,7 +181,8 @@ fn create_folder(context: &Context) -> Result<PathBuf, Failure> {
     let above = above.ok_or_else(|| {
         let what = "this user has no writable in-memory file system for secret files";
         Failure::new("MM-3753", Exit::Usage, what).with_next_step(format!(
-            "mount a tmpfs at {SHARED_MEMORY}, or name one in XDG_RUNTIME_DIR; or use --secret instead of --secret-file"
+            "mount a tmpfs at {SHARED_MEMORY}, or set XDG_RUNTIME_DIR to one; or use --secret instead of \
+             --secret-file"
         ))
     })?;
     create_private_directory(&above, &context.host)

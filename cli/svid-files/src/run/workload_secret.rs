@@ -54,7 +54,7 @@ impl WorkloadSecretStream {
         match next.map_err(|status| refused(&self.name, status))? {
             Some(message) => Ok(SecretBytes::new(message.value)),
             None => Err(workload_api_failure(
-                "follow the secret",
+                "watch the secret",
                 &ClientError::Closed,
             )),
         }
@@ -68,15 +68,15 @@ fn refused(name: &SecretName, status: Status) -> Failure {
         Some("MM-2011" | "MM-2012")
     );
     if status.code() == Code::PermissionDenied && !is_agent_denied {
-        let what = format!("this process may not have the secret {name}");
+        let what = format!("this process is not authorized to read the secret {name}");
         // The agent's advice is meant for Envoy, which names secrets differently.
         let why = match find_error_code(status.message()) {
-            Some("MM-2010") => "none of its entries has a secret of this name",
+            Some("MM-2010") => "none of its entries has a secret with this name",
             _ => status.message(),
         };
         return Failure::new("MM-3751", Exit::Denied, what).with_reason(why).with_next_step(
-            "let an entry have it that matches `mintmark run` itself, by its user for example: the path of the program behind -- does \
-             not count. `mintmark explain --uid UID` shows the entries of a user",
+            "grant the secret to an entry that matches the `mintmark run` process (by `unix:uid`, for example), \
+             not the command after --. `mintmark explain --uid UID` lists a user's entries",
         );
     }
     workload_api_failure(&format!("get the secret {name}"), &status.into())

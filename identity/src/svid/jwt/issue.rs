@@ -36,13 +36,13 @@ pub struct JwtClaims {
 #[non_exhaustive]
 pub enum JwtIssueError {
     /// The subject is a trust domain, not a workload.
-    #[error("SPIFFE ID {id} has no path; a token needs a workload's ID")]
+    #[error("SPIFFE ID {id} has no path; a token requires a workload ID")]
     SubjectWithoutPath {
         /// The rejected ID.
         id: SpiffeId,
     },
     /// After rounding to whole seconds, the token would be expired when issued.
-    #[error("token would expire at {expires_at}, not after {issued_at} when it is made")]
+    #[error("token expiry {expires_at} is not after its issue time {issued_at}")]
     AlreadyExpired {
         /// When it would be issued.
         issued_at: Timestamp,
@@ -50,7 +50,7 @@ pub enum JwtIssueError {
         expires_at: Timestamp,
     },
     /// The key ID is empty or too long.
-    #[error("key id is empty or longer than 1024 bytes")]
+    #[error("key ID is empty or longer than 1024 bytes")]
     InvalidKeyId,
 }
 
@@ -128,8 +128,8 @@ pub fn jwt_signing_input(
         jti: claims.jti.as_deref(),
         sub: claims.spiffe_id.as_str(),
     };
-    let header = serde_json::to_vec(&header).expect("strings are written to memory");
-    let payload = serde_json::to_vec(&payload).expect("strings are written to memory");
+    let header = serde_json::to_vec(&header).expect("serializing strings to memory cannot fail");
+    let payload = serde_json::to_vec(&payload).expect("serializing strings to memory cannot fail");
     Ok(JwtSigningInput(jose::encode_signing_input(
         &header, &payload,
     )))

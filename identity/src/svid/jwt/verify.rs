@@ -38,7 +38,7 @@ pub struct VerifiedJwtSvid {
 #[non_exhaustive]
 pub enum JwtSvidError {
     /// The token is larger than 64 KiB.
-    #[error("token has {length} bytes; at most 65536 are accepted")]
+    #[error("token is {length} bytes long; the limit is 65536")]
     TooLarge {
         /// In bytes.
         length: usize,
@@ -53,7 +53,7 @@ pub enum JwtSvidError {
     #[error("typ is neither \"JWT\" nor \"JOSE\"")]
     InvalidTypeHeader,
     /// The header has `crit`, and we support no critical extensions.
-    #[error("header demands an extension by crit")]
+    #[error("header requires an unsupported extension (crit)")]
     UnsupportedCriticalHeader,
     /// `kid` is missing, empty or too long.
     #[error("kid is missing, empty or longer than 1024 bytes")]
@@ -85,10 +85,10 @@ pub enum JwtSvidError {
         kid: String,
     },
     /// The signature does not verify with that key.
-    #[error("token is not signed by the key that it names")]
+    #[error("token signature is invalid for the key in its header")]
     Signature(#[source] JwsError),
     /// The token's audience does not include the verifier.
-    #[error("token is for another audience")]
+    #[error("token audience does not match")]
     AudienceMismatch,
     /// The token has expired.
     #[error("token expired at {at}")]

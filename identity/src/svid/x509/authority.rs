@@ -169,7 +169,7 @@ pub enum SelfSignError {
     #[error("certificate does not fit the profile of authorities")]
     Profile(#[from] ProfileError),
     /// Signing failed.
-    #[error("certificate could not be signed")]
+    #[error("failed to sign the certificate")]
     Sign(#[from] SignError),
 }
 

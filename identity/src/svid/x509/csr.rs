@@ -137,28 +137,28 @@ fn bit_length(number: &[u8]) -> usize {
 #[non_exhaustive]
 pub enum CsrError {
     /// The request is too large.
-    #[error("request has {length} bytes; at most {CSR_BYTES_MAX} are allowed")]
+    #[error("CSR is {length} bytes long; the limit is {CSR_BYTES_MAX}")]
     TooLarge {
         /// The size in bytes.
         length: usize,
     },
     /// The bytes are not exactly one PKCS#10 request in DER.
-    #[error("not a PKCS#10 certificate request in DER")]
+    #[error("not a DER-encoded PKCS#10 certificate request")]
     Malformed(#[from] der::Error),
     /// The requested extensions cannot be parsed.
-    #[error("requested extensions cannot be read")]
+    #[error("cannot parse the requested extensions")]
     Extensions(#[from] CertificateError),
     /// The request has too many attributes.
-    #[error("request has more than {ATTRIBUTES_MAX} attributes")]
+    #[error("CSR has more than {ATTRIBUTES_MAX} attributes")]
     TooManyAttributes,
     /// The key cannot be certified.
-    #[error("public key may not be certified")]
+    #[error("public key is not allowed")]
     Key(#[from] KeyNotAllowed),
     /// The signature algorithm does not match the key, or is insecure.
-    #[error("request is signed with an algorithm that is not allowed")]
+    #[error("CSR signature algorithm is not allowed")]
     SignatureAlgorithm,
     /// The signature does not verify with the request's public key.
-    #[error("request is not signed by the private key it asks a certificate for")]
+    #[error("CSR signature does not match its public key")]
     Signature,
 }
 

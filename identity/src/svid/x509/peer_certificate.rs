@@ -107,13 +107,13 @@ pub struct VerifiedPeer {
 #[non_exhaustive]
 pub enum PeerCertificateError {
     /// No valid trust-domain key is known.
-    #[error("certificate of the trust-domain key is missing or cannot be read")]
+    #[error("certificate of the trust-domain key is missing or malformed")]
     NoTrustDomainKey,
     /// The chain does not verify.
-    #[error("peer certificate does not verify")]
+    #[error("invalid peer certificate")]
     Chain(#[from] X509SvidError),
     /// The certificate's SPIFFE ID is not that of a peer.
-    #[error("{0} is not the name of a peer")]
+    #[error("{0} is not a valid peer name")]
     NotAPeer(SpiffeId),
 }
 

@@ -76,16 +76,16 @@ pub struct IntermediateRequest {
 #[non_exhaustive]
 pub enum ProfileError {
     /// A leaf's SPIFFE ID needs a path (X509-SVID section 3.1).
-    #[error("SPIFFE ID of a leaf has no path")]
+    #[error("SPIFFE ID of a leaf certificate has no path")]
     SpiffeIdWithoutPath,
     /// The authority does not sign for this trust domain (X509-SVID section 3.2).
-    #[error("authority does not sign for trust domain {0}")]
+    #[error("authority cannot sign for trust domain {0}")]
     ForeignTrustDomain(TrustDomain),
     /// The validity is empty, not in whole seconds, or outside the range of X.509.
-    #[error("validity cannot be written in a certificate")]
+    #[error("validity period cannot be encoded in a certificate")]
     UnencodableValidity,
     /// The validity is not within the authority's.
-    #[error("validity is not within that of the authority")]
+    #[error("validity period is outside the authority's validity period")]
     OutlivesAuthority,
     /// A DNS name is invalid.
     #[error("{0:?} is not a DNS name")]
@@ -94,25 +94,25 @@ pub enum ProfileError {
     #[error("more than {DNS_NAMES_MAX} DNS names")]
     TooManyDnsNames,
     /// The certificate would exceed the verifier's size limit.
-    #[error("certificate would have more than {CERTIFICATE_BYTES_MAX} bytes")]
+    #[error("certificate would exceed {CERTIFICATE_BYTES_MAX} bytes")]
     TooLarge,
     /// The public key cannot be certified.
-    #[error("public key may not be certified")]
+    #[error("public key is not allowed")]
     PublicKey(#[from] KeyNotAllowed),
     /// The public key is the authority's own.
-    #[error("public key is that of the authority")]
+    #[error("public key is the authority's own key")]
     ReusesAuthorityKey,
     /// An intermediate under a hybrid authority has no alternative key, so nothing it signs would verify.
-    #[error("authority below a hybrid one needs an alternative key")]
+    #[error("an authority signed by a hybrid CA requires an alternative key")]
     NoAlternativeKey,
     /// The authority's key type is not supported for signing.
-    #[error("authority's key is of an unknown kind")]
+    #[error("authority has an unknown key type")]
     UnknownAuthorityKey,
     /// The encoded certificate violates the profile.
-    #[error("prepared certificate breaks its profile")]
+    #[error("prepared certificate violates its profile")]
     ProfileMismatch(#[from] ProfileMismatch),
     /// DER encoding failed.
-    #[error("certificate cannot be encoded")]
+    #[error("failed to encode the certificate")]
     Encoding(#[from] der::Error),
 }
 
@@ -121,25 +121,25 @@ pub enum ProfileError {
 #[non_exhaustive]
 pub enum SignError {
     /// The key does not belong to the authority that the certificate was prepared for.
-    #[error("key is not that of the authority")]
+    #[error("key does not match the authority")]
     WrongKey,
     /// The signing operation failed.
     #[error("signing failed")]
     Key(#[from] KeyError),
     /// The signed certificate cannot be parsed.
-    #[error("signed certificate cannot be read back")]
+    #[error("cannot parse the signed certificate")]
     Unreadable(#[from] CertificateError),
     /// The signed certificate differs from the prepared one.
-    #[error("signed certificate differs from what was prepared")]
+    #[error("signed certificate differs from the prepared certificate")]
     TbsMismatch,
     /// The native signature does not verify, which indicates a fault in the key, the library or memory.
-    #[error("native signature does not verify")]
+    #[error("invalid native signature")]
     InvalidNativeSignature(#[from] SignatureError),
     /// The alternative signature does not verify, which indicates a fault in the key, the library or memory.
-    #[error("alternative signature does not verify")]
+    #[error("invalid alternative signature")]
     InvalidAlternativeSignature(#[from] HybridError),
     /// DER encoding failed.
-    #[error("certificate cannot be encoded")]
+    #[error("failed to encode the certificate")]
     Encoding(#[from] der::Error),
 }
 

@@ -69,10 +69,10 @@ pub(crate) struct CertificateDraft<'a> {
 #[non_exhaustive]
 pub enum ProfileMismatch {
     /// The encoded certificate cannot be parsed.
-    #[error("certificate cannot be read back")]
+    #[error("cannot parse the generated certificate")]
     Unreadable(#[from] CertificateError),
     /// The encoded certificate differs from the request.
-    #[error("certificate breaks its profile: {0}")]
+    #[error("certificate violates its profile: {0}")]
     RuleViolated(&'static str),
 }
 
@@ -340,7 +340,7 @@ fn lint_names(
     };
     rule(
         names.uris == [draft.uri],
-        "exactly one URI name, the SPIFFE ID",
+        "exactly one URI SAN, the SPIFFE ID",
     )?;
     rule(
         names.other_name_count == 0 && names.dns_names == dns_names,
@@ -351,7 +351,7 @@ fn lint_names(
         .is_some_and(|names| names.critical);
     rule(
         critical == is_empty_name(parts.subject),
-        "subjectAltName is critical exactly when the subject is empty",
+        "subjectAltName is critical if and only if the subject is empty",
     )
 }
 

@@ -17,7 +17,7 @@ pub struct Serial([u8; 16]);
 
 /// An error for a value that is not in Mintmark's serial number format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a serial number: 32 hexadecimal digits that begin with 01 to 7f are expected")]
+#[error("invalid serial number: expected 32 hexadecimal digits starting with 01 to 7f")]
 pub struct SerialError;
 
 impl Serial {

@@ -87,25 +87,25 @@ pub enum X509SvidError {
         length: usize,
     },
     /// The leaf cannot be parsed.
-    #[error("leaf certificate cannot be read")]
+    #[error("cannot parse the leaf certificate")]
     Leaf(#[source] CertificateError),
     /// An intermediate cannot be parsed.
-    #[error("intermediate certificate cannot be read")]
+    #[error("cannot parse an intermediate certificate")]
     Intermediate(#[source] CertificateError),
     /// The leaf has no URI SAN, and therefore no SPIFFE ID.
-    #[error("certificate has no SPIFFE ID: there is no URI name in it")]
+    #[error("certificate has no SPIFFE ID: it contains no URI SAN")]
     NoSpiffeId,
     /// The leaf has several URI SANs (X509-SVID section 2).
-    #[error("certificate has more than one URI name")]
+    #[error("certificate has more than one URI SAN")]
     SeveralUris,
     /// The leaf's URI SAN is not a SPIFFE ID.
-    #[error("URI name of the certificate is not a SPIFFE ID")]
+    #[error("URI SAN of the certificate is not a SPIFFE ID")]
     SpiffeId(#[source] SpiffeIdError),
     /// The leaf's SPIFFE ID has no path (X509-SVID section 5.2).
     #[error("SPIFFE ID of the certificate has no path")]
     SpiffeIdWithoutPath,
     /// A signing certificate is presented as the leaf (X509-SVID section 5.2).
-    #[error("certificate is a signing certificate, which never authenticates anybody")]
+    #[error("certificate is a signing certificate and cannot be used for authentication")]
     LeafIsCa,
     /// The leaf has no keyUsage (X509-SVID section 4.3).
     #[error("certificate has no keyUsage")]
@@ -129,7 +129,7 @@ pub enum X509SvidError {
     #[error("certificate was not signed by an authority of trust domain {0}")]
     UnknownAuthority(TrustDomain),
     /// A signature is invalid.
-    #[error("signature of a certificate in the chain does not match")]
+    #[error("a certificate in the chain has an invalid signature")]
     Signature,
     /// The leaf or an intermediate has expired.
     #[error("certificate expired at {not_after}")]
@@ -147,13 +147,13 @@ pub enum X509SvidError {
     #[error("intermediate certificate lacks keyCertSign")]
     IntermediateLacksKeyCertSign,
     /// An intermediate belongs to a different trust domain than the leaf.
-    #[error("intermediate certificate is of another trust domain")]
+    #[error("intermediate certificate belongs to another trust domain")]
     ForeignIntermediate,
     /// Too many intermediates have the same subject.
-    #[error("too many intermediate certificates of one name")]
+    #[error("too many intermediate certificates with the same subject")]
     TooManyIntermediatesWithSameName,
     /// The anchor is outside its validity period.
-    #[error("authority {id} is outside its validity")]
+    #[error("authority {id} is expired or not yet valid")]
     AnchorExpired {
         /// As in [`BundleCertificate::id`](crate::bundle::BundleCertificate::id).
         id: String,
@@ -165,7 +165,7 @@ pub enum X509SvidError {
         id: String,
     },
     /// The path exceeds the anchor's path length constraint.
-    #[error("path is longer than authority {id} allows")]
+    #[error("certificate path exceeds the path length constraint of authority {id}")]
     PathTooLong {
         /// As in [`BundleCertificate::id`](crate::bundle::BundleCertificate::id).
         id: String,
@@ -174,7 +174,9 @@ pub enum X509SvidError {
     #[error("hybrid verification failed")]
     Hybrid(#[from] HybridError),
     /// The leaf's issuer chains to a trusted root, but is revoked or not one of the cluster's authorities.
-    #[error("certificate was signed by authority {id}, which is revoked or not the cluster's own")]
+    #[error(
+        "certificate was signed by authority {id}, which is revoked or does not belong to this cluster"
+    )]
     ForeignAuthority {
         /// The ID that the issuer claims.
         id: String,

@@ -30,16 +30,18 @@ pub enum X509SvidLoadError {
     #[error("leaf is not an X.509-SVID")]
     Leaf(#[from] X509SvidError),
     /// An intermediate cannot be parsed.
-    #[error("intermediate certificate cannot be read")]
+    #[error("cannot parse an intermediate certificate")]
     Intermediate(#[source] CertificateError),
     /// An intermediate is not a signing certificate.
-    #[error("intermediate certificate may not sign certificates: cA or keyCertSign is not set")]
+    #[error(
+        "intermediate certificate is not allowed to sign certificates: cA or keyCertSign is not set"
+    )]
     IntermediateNotSigning,
     /// The private key cannot be parsed.
-    #[error("private key is malformed or of an unknown kind")]
+    #[error("private key is malformed or has an unknown type")]
     PrivateKey,
     /// The private key does not match the leaf.
-    #[error("private key does not belong to the certificate")]
+    #[error("private key does not match the certificate")]
     KeyMismatch,
 }
 

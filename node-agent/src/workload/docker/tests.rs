@@ -164,7 +164,7 @@ async fn a_group_with_the_name_of_a_container_is_not_the_container() {
         node.put(PID, group);
         let attested = node.attest().await;
         assert!(attested.selectors.is_empty(), "{group}: {attested:?}");
-        assert!(attested.unreadable[0].reason.contains("does not run"));
+        assert!(attested.unreadable[0].reason.contains("is not managed by"));
     }
 }
 
@@ -179,7 +179,7 @@ async fn an_engine_that_starts_again_takes_no_identity_away() {
     *other.status.lock().unwrap() = StatusCode::INTERNAL_SERVER_ERROR;
     let attested = other.attest().await;
     assert!(attested.selectors.is_empty());
-    assert!(attested.unreadable[0].reason.contains("answers 500"));
+    assert!(attested.unreadable[0].reason.contains("returned 500"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -135,7 +135,7 @@ impl KubeletClient {
             match answer {
                 Ok(pods) => {
                     if last.fails_since.take().is_some() {
-                        tracing::info!(name, "the kubelet answers again");
+                        tracing::info!(name, "the kubelet is reachable again");
                     }
                     let pods = Arc::new(pods);
                     last.pods = Some(Arc::clone(&pods));
@@ -185,28 +185,29 @@ fn problem(name: &str, error: &KubernetesError) -> DependencyProblem {
         // The error's message starts with the address.
         KubernetesError::Http(error) => format!("the kubelet at {}", describe_with_causes(error)),
         KubernetesError::Status { status, message } => {
-            format!("{name} answers {status}: {message}")
+            format!("{name} returned {status}: {message}")
         }
         KubernetesError::UnexpectedResponse(why) => {
-            format!("{name} does not answer with its pods: {why}")
+            format!("cannot list pods from {name}: {why}")
         }
         error => describe_with_causes(error),
     };
     let advice = match error {
         error if is_untrusted(error) => {
-            "name the authority of its certificate in workload.k8s.kubelet_ca, or set workload.k8s.verify_kubelet = \
-             false if it signed its certificate itself"
+            "set workload.k8s.kubelet_ca to the CA of its certificate, or set workload.k8s.verify_kubelet = \
+             false if the certificate is self-signed"
         }
         KubernetesError::Status { status, .. } if *status == StatusCode::FORBIDDEN => {
             "allow the agent's service account to `get` `nodes/pods`, or `nodes/proxy` before Kubernetes 1.33"
         }
         KubernetesError::Status { status, .. } if *status == StatusCode::UNAUTHORIZED => {
-            "check that workload.k8s.token_path names a token of this cluster, and that the kubelet reaches the API server"
+            "check that workload.k8s.token_path points to a token for this cluster, and that the kubelet can \
+             reach the API server"
         }
         KubernetesError::NotInCluster(_) | KubernetesError::File { .. } => {
             "outside a pod, set workload.k8s.token_path and workload.k8s.kubelet_ca"
         }
-        _ => "check that the kubelet runs, and that workload.k8s.kubelet is its address",
+        _ => "check that the kubelet is running, and that workload.k8s.kubelet is its address",
     };
     DependencyProblem {
         description,

@@ -83,10 +83,10 @@ pub enum ContainerLookupError {
     #[error("the kubelet lists container {0} more than once")]
     InSeveralPods(String),
     /// The process's cgroups indicate a different pod.
-    #[error("the kubelet lists container {0} in another pod than the one that the process is in")]
+    #[error("the kubelet lists container {0} in another pod, not in the pod of the process")]
     OtherPod(String),
     /// The container is an ephemeral one, added to a running pod.
-    #[error("container {0} is an ephemeral one, for debugging: these have no k8s selectors")]
+    #[error("container {0} is an ephemeral debug container, which has no k8s selectors")]
     EphemeralContainer(String),
 }
 

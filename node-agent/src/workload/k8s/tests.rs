@@ -295,7 +295,7 @@ async fn a_kubelet_that_refuses_is_named_at_once_and_takes_no_identity_away() {
     let begun = Instant::now();
     let after = node.attest(PID).await;
     assert_eq!(after.selectors, before.selectors);
-    assert!(after.unreadable[0].reason.contains("still counts"));
+    assert!(after.unreadable[0].reason.contains("last response"));
     // A container that it never told of.
     node.put(7, UID, "f");
     let refusal = node.refusal(7).await;

@@ -83,13 +83,13 @@ async fn an_answer_is_read_whole_however_it_ends() {
 #[tokio::test(start_paused = true)]
 async fn what_is_no_whole_answer_in_time_is_named() {
     for (answer, leaves, said) in [
-        ("", false, "has not answered within 5 s"),
-        ("", true, "does not answer in HTTP"),
-        ("220 mail\r\n", false, "does not answer in HTTP"),
+        ("", false, "did not respond within 5 s"),
+        ("", true, "invalid or incomplete HTTP response"),
+        ("220 mail\r\n", false, "invalid or incomplete HTTP response"),
         (
             "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhel",
             true,
-            "not to the end",
+            "incomplete HTTP response",
         ),
         (
             "HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\nhello world",

@@ -32,22 +32,22 @@ pub struct NonSvidCertificate<'a> {
 #[non_exhaustive]
 pub enum NonSvidCertificateError {
     /// The chain is empty or too long.
-    #[error("there are {0} certificates instead of 1 to {CHAIN_CERTIFICATES_MAX}")]
+    #[error("expected 1 to {CHAIN_CERTIFICATES_MAX} certificates, found {0}")]
     ChainLength(usize),
     /// A certificate cannot be parsed.
-    #[error("the certificate cannot be read")]
+    #[error("cannot parse the certificate")]
     Unreadable(#[from] CertificateError),
     /// The leaf is a CA, or its keyUsage lacks digitalSignature.
-    #[error("the certificate is not for digital signatures")]
+    #[error("the certificate's key usage does not allow digital signatures")]
     NoDigitalSignature,
     /// No path leads to a listed authority.
-    #[error("none of the listed authorities vouches for the certificate")]
+    #[error("the certificate does not chain to any of the listed CAs")]
     UnknownIssuer,
     /// The leaf or an intermediate has expired.
-    #[error("the certificate or one above it expired at {0}")]
+    #[error("the certificate or one of its issuers expired at {0}")]
     Expired(Timestamp),
     /// The leaf or an intermediate is not valid yet.
-    #[error("the certificate or one above it is not valid before {0}")]
+    #[error("the certificate or one of its issuers is not valid before {0}")]
     NotYetValid(Timestamp),
     /// An issuer is invalid.
     #[error(transparent)]

@@ -266,7 +266,7 @@ fn check_path(
     requirements: &PathRequirements<'_>,
 ) -> Result<PathToAnchor, X509SvidError> {
     let anchor = anchor
-        .ok_or_else(|| X509SvidError::InvalidCertificatePath("anchor is unknown".to_owned()))?;
+        .ok_or_else(|| X509SvidError::InvalidCertificatePath("unknown trust anchor".to_owned()))?;
     let ders: Vec<_> = path
         .intermediate_certificates()
         .map(|cert| cert.der())

@@ -107,7 +107,7 @@ async fn the_private_address_guard_holds_behind_a_private_proxy() {
         "db.INTERNAL.",
     ] {
         let request = world.request(&format!("https://{host}/")).public_only(true);
-        assert_contains(&refusal(request).await, "in a private network");
+        assert_contains(&refusal(request).await, "private network address");
     }
     assert!(proxy.all().is_empty());
     for host in ["public.test", "unknown.test", "slow.test"] {
