@@ -141,7 +141,7 @@ pub async fn run(cli: PluginCli) -> Result<u8, Failure> {
         PluginCommand::Entry(command) => command::entry::run(command, &context(None)).await,
         PluginCommand::Doctor(args) => check(&args, &installation, &context(None)).await,
     };
-    let next = "check that the pod runs, and that you may use `kubectl exec` in its namespace";
+    let next = "check that the pod is running, and that you are allowed to use `kubectl exec` in its namespace";
     done.map(|()| 0).map_err(|failure| match failure.code() {
         "MM-3021" => failure.with_next_step(next),
         _ => failure,
@@ -217,7 +217,7 @@ fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
         _ => None,
     };
     if let Some(value) = value {
-        let fix = format!("set {value} in the values of the Helm chart");
+        let fix = format!("set {value} in the Helm chart values");
         return Finding { fix, ..finding };
     }
     let Some((command, place)) = finding.fix.rsplit_once(" # on ") else {

@@ -72,7 +72,8 @@ fn parse() -> Result<Cli, clap::Error> {
         let is_written =
             |report: &ReportCommand| format.to_str().is_some_and(|it| report.supports_format(it));
         if !matches!(&cli.command, Command::Report(report) if is_written(report)) {
-            let what = "only reports such as `mintmark report soc2` write html, and only `mintmark report crypto` cyclonedx";
+            let what = "html output is supported only by reports such as `mintmark report soc2`, and cyclonedx \
+                 only by `mintmark report crypto`";
             return Err(command.error(ErrorKind::InvalidValue, what));
         }
         cli.global.html = format == "html";

@@ -97,7 +97,7 @@ fn agents_return_and_new_ones_attest_when_the_server_that_is_named_runs_again() 
     new.runs(&format!("{line} --only-write --dir ."));
     new.runs("mv agent/join-token kept");
     let advice = new.is_told("files", "critical");
-    let (_, file) = advice.split_once("to read: ").unwrap();
+    let (_, file) = advice.split_once("daemon's user: ").unwrap();
     new.runs(&format!("mv kept {file}"));
     new.is_rid_of("files");
     new.runs("sed -i '/^trust_domain_key/d' agent.toml");

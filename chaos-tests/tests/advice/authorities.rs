@@ -16,7 +16,7 @@ fn a_sealed_server_signs_again_with_its_key_and_a_tainted_authority_goes() {
     cluster.start("server-1");
     let advice = server.is_told("vault", "critical");
     assert!(
-        advice.starts_with(&format!("put the key back into {}", key.display())),
+        advice.starts_with(&format!("restore the key to {}", key.display())),
         "{advice}"
     );
 

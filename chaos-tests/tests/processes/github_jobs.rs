@@ -175,5 +175,5 @@ fn oidc_setup_warns_about_an_id_that_has_no_entry() {
     };
     assert!(setup(DEPLOY).get("warnings").is_none());
     let warnings = setup("spiffe://example.org/ci/deplyo")["warnings"].to_string();
-    assert!(warnings.contains("found no entry"), "{warnings}");
+    assert!(warnings.contains("no entry found"), "{warnings}");
 }

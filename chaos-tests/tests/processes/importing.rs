@@ -244,7 +244,7 @@ fn an_unexpected_user_a_partners_bundle_and_privileged_entries_are_refused() {
     let said = refused(&["--spire-socket", text_of(&socket)]);
     assert!(said.contains("--allow-roles"), "{said}");
     assert!(
-        said.contains("not taken: spiffe://example.test/root"),
+        said.contains("skipped: spiffe://example.test/root"),
         "{said}"
     );
     let planned = refused(&["--spire-socket", text_of(&socket), "--dry-run"]);

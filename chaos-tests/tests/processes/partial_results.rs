@@ -145,7 +145,7 @@ fn list_limit(dev: &DevCluster) {
     }
     let (listed, stderr) = run(dev, "expiring --limit 1");
     assert_eq!(listed.as_array().unwrap().len(), 1);
-    assert!(stderr.contains("the list ends after"), "{stderr}");
+    assert!(stderr.contains("the list is truncated after"), "{stderr}");
     assert_eq!(run(dev, "expiring").1, "");
 }
 

@@ -126,7 +126,7 @@ fn a_machine_that_takes_the_name_of_another_learns_how_to_get_its_own() {
     // What the warnings say.
     let evict = format!("`mintmark agent evict {}`", text(&second["id"]));
     let listed = complaint(&site.run("a", &["agent", "list"]));
-    assert!(listed.contains("2 machines joined as node/agent-1"));
+    assert!(listed.contains("2 nodes joined as node/agent-1"));
     assert!(listed.contains(&evict), "{listed}");
     let found = doctor::finding(&site, "a", "agent-names");
     assert!(text(&found["fix"]).contains(&evict), "{found}");

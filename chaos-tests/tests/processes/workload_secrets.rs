@@ -326,7 +326,7 @@ fn explain_shows_the_path_to_a_secret_and_to_an_identity() {
     }
     let text = printed(&test.dev.run(&["explain", "--who-can-obtain", &node]));
     assert!(
-        text.contains("reaches: secret db") && text.contains("unused join token"),
+        text.contains("can access: secret db") && text.contains("unused join token"),
         "{text}"
     );
     let yaml = printed(

@@ -64,7 +64,7 @@ fn a_node_joins_once_enrolled_and_again_after_losing_its_disk() {
             assert_ne!(site.json(&show)["serial"], first["serial"]);
             tpm.assert_clean();
         }
-        assert_fails(&site.run("tpm delete db"), &["can mean 3"]);
+        assert_fails(&site.run("tpm delete db"), &["matches 3 IDs"]);
     });
 }
 

@@ -27,7 +27,7 @@ fn move_between_roots(site: &mut Site, backend: &Backend) {
     site.configure("a", "");
     site.start("a");
     site.wait_until_issuing("a");
-    site.refuses("a", CREATE_ROOT, &["MM-3811", "no table"]);
+    site.refuses("a", CREATE_ROOT, &["MM-3811", "no `upstream.key_service`"]);
     for key in ["ecdsa", "rsa"] {
         site.configure("a", &root_tables(site, backend, key));
         site.run("a", CREATE_ROOT);

@@ -90,7 +90,7 @@ impl DuplicateNodeName {
 
     pub fn problem_description(&self) -> String {
         format!(
-            "{} machines joined as {}",
+            "{} nodes joined as {}",
             self.hostnames_by_agent.len(),
             self.name
         )
@@ -109,8 +109,8 @@ impl DuplicateNodeName {
             .map(evict)
             .collect();
         format!(
-            "evict all but one: {}. An evicted node that is still needed joins again, with a token for a new name: \
-             `mintmark token generate --spiffe-id ID`",
+            "evict all but one: {}. To keep an evicted node, rejoin it with a token for a new name: `mintmark \
+             token generate --spiffe-id ID`",
             evict.join(" or ")
         )
     }
@@ -150,10 +150,7 @@ mod tests {
         let alone = AgentSight::default();
         let found = DuplicateNodeName::find_among(&[sight("a", "b"), alone, sight("b", "a")]);
         assert_eq!(found.len(), 1);
-        assert_eq!(
-            found[0].problem_description(),
-            "2 machines joined as node/web"
-        );
+        assert_eq!(found[0].problem_description(), "2 nodes joined as node/web");
         let evicts = "`mintmark agent evict a` (on a-host) or `mintmark agent evict b` (on b-host)";
         assert!(found[0].fix().contains(evicts), "{}", found[0].fix());
     }

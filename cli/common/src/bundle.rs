@@ -38,7 +38,7 @@ pub fn from_wire(bundle: &types::Bundle) -> Result<Bundle, Failure> {
 }
 
 pub fn unreadable_bundle(cause: &dyn std::error::Error) -> Failure {
-    let what = "the server's bundle cannot be read";
+    let what = "cannot parse the server's bundle";
     Failure::new("MM-3301", Exit::Failure, what).with_cause(cause)
 }
 

@@ -26,17 +26,17 @@ pub fn parse_certificates(
         Failure::new(
             "MM-3420",
             Exit::Usage,
-            format!("{} holds no certificate that can be read", file.display()),
+            format!("{} contains no valid certificate", file.display()),
         )
         .with_reason(why)
-        .with_next_step("give a PEM file, or one certificate in DER")
+        .with_next_step("provide a PEM file, or a single DER certificate")
     };
     if bytes.first() == Some(&DER_SEQUENCE) {
         return Ok(vec![CertificateDer::from(bytes)]);
     }
     let certificates = pem::parse_certificates(&bytes).map_err(|e| wrong(e.to_string()))?;
     if certificates.is_empty() {
-        Err(wrong("there is none".to_owned()))
+        Err(wrong("no certificate found".to_owned()))
     } else {
         Ok(certificates)
     }

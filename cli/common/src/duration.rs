@@ -30,9 +30,7 @@ impl FromStr for Seconds {
         let duration: DurationText = text.parse().map_err(|e| format!("{e}"))?;
         let seconds = duration.0.as_secs();
         match u32::try_from(seconds) {
-            Ok(0) | Err(_) => {
-                Err("write a duration of at least one second, such as 10m".to_owned())
-            }
+            Ok(0) | Err(_) => Err("use a duration of at least one second, such as 10m".to_owned()),
             Ok(seconds) => Ok(Self(seconds)),
         }
     }

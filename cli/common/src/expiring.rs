@@ -142,10 +142,10 @@ fn from_wire(item: wire::Expiring) -> ExpiringItem {
         false => item.spiffe_id,
     };
     let (kind, then) = match item.kind.as_str() {
-        "entry" => ("entry", "its processes lose the identity"),
+        "entry" => ("entry", "its workloads lose the identity"),
         "agent" => (
             "agent",
-            "its workloads get no new SVIDs: it has not renewed its own. Is it running?",
+            "its workloads get no new SVIDs: the agent has not renewed its own SVID. Check that it is running",
         ),
         "join-token" => ("join token", "no node can join with it"),
         _ => ("other", ""),
@@ -176,8 +176,7 @@ async fn authorities(
         let left = authority.not_after_ms.saturating_sub(now.unix_millis());
         if left < life / OVERDUE_LIFETIME_DIVISOR {
             let end = Timestamp::from_unix_millis(authority.not_after_ms);
-            let then =
-                "nothing is issued any more: `mintmark doctor` shows what blocks its successor";
+            let then = "issuance stops: run `mintmark doctor` to see what blocks the rotation";
             let id = authority.id.clone();
             found.push(ExpiringItem::new("authority", id.clone(), id, end, then));
         }
@@ -185,7 +184,7 @@ async fn authorities(
         let above = above.filter_map(|der| CaCertificate::parse(der).ok());
         // The chain is valid only until its first certificate expires.
         if let Some(first) = above.min_by_key(|one| one.validity().not_after) {
-            let then = "SVIDs under it are no longer trusted: replace it and its files before";
+            let then = "SVIDs that chain to it are no longer trusted: replace it and its files before then";
             let end = first.validity().not_after;
             let name = format!("above {}", authority.id);
             found.push(ExpiringItem::new(
@@ -210,10 +209,10 @@ async fn grants(
     let grants = list_grants(&mut client, consistency).await?;
     let ending = grants.into_iter().filter_map(|grant| {
         let ends = [
-            (grant.until, "the role ends"),
+            (grant.until, "the role expires"),
             (
                 grant.review_by,
-                "the role ends, unless the grant is confirmed",
+                "the role expires unless the grant is confirmed",
             ),
         ];
         let ends = ends
@@ -235,7 +234,7 @@ async fn api_keys(channel: &Channel) -> Result<Vec<ExpiringItem>, Failure> {
         // The key works as long as any of its secrets is valid.
         let last = key.until_ms.iter().max()?;
         let end = Timestamp::from_unix_millis(*last);
-        let then = "the tool can no longer sign in: rotate the key before";
+        let then = "the tool can no longer sign in: rotate the key before then";
         Some(ExpiringItem::new("API key", key.label, key.id, end, then))
     });
     Ok(ending.collect())

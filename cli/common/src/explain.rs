@@ -77,9 +77,9 @@ pub async fn explain(
         let failed = |what| Failure::new("MM-3017", Exit::NotFound, what);
         return Err(match failure.reason() {
             reason if reason.contains("is gone") => {
-                failed(format!("there is no process {pid} on the agent's machine"))
+                failed(format!("process {pid} not found on the agent's node"))
             }
-            reason => failed(format!("the agent cannot look at process {pid}")).with_reason(reason),
+            reason => failed(format!("the agent cannot inspect process {pid}")).with_reason(reason),
         });
     }
     // Either source is enough: operators usually have access to a server, and workload owners to an agent.
@@ -166,7 +166,7 @@ impl Explanation {
             && self.server_asked
             && let Some(near) = find_near_identity(id, context).await
         {
-            self.verdict = format!("no entry gives {id}: did you mean {near}?");
+            self.verdict = format!("no entry found for {id}: did you mean {near}?");
         }
     }
 }

@@ -77,7 +77,7 @@ pub fn warn_about_unknown_domains<'a>(names: impl Iterator<Item = &'a String>, k
         .filter(|name| !known.iter().any(|one| one == name))
     {
         print_note(&format!(
-            "warning: there is no federation with {name}, so workloads get no bundle for it: {}",
+            "warning: no federation with {name} exists, so workloads get no bundle for it: {}",
             suggestion(name, known)
         ));
     }

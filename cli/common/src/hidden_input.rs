@@ -37,7 +37,7 @@ pub fn prompt_single_line(label: &str, length_max: usize) -> io::Result<Zeroizin
         return Err(io::Error::other("the input has more than one line"));
     }
     if line.contains(|c: char| c.is_control() && c != '\t') {
-        let why = "the input has a control character, for example from an arrow key";
+        let why = "the input contains a control character, for example from an arrow key";
         return Err(io::Error::other(why));
     }
     Ok(line)
@@ -51,7 +51,7 @@ impl HiddenInput {
     fn begin(label: &str) -> io::Result<Self> {
         let input = Self(tcgetattr(io::stdin())?);
         input.set_mode(SetArg::TCSAFLUSH, None)?;
-        print_note(&format!("{label}, which is not shown:"));
+        print_note(&format!("{label} (input is hidden):"));
         Ok(input)
     }
 
@@ -86,7 +86,7 @@ impl HiddenInput {
         }
         let Ok(text) = std::str::from_utf8(&line) else {
             self.discard_until_pause(PASTE_END)?;
-            return Err(io::Error::other("the input is not UTF-8"));
+            return Err(io::Error::other("the input is not valid UTF-8"));
         };
         Ok(Zeroizing::new(text.to_owned()))
     }

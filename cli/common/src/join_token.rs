@@ -15,8 +15,8 @@ use crate::context::Context;
 
 /// Longer than any token, so that a file with other content is detected.
 const LENGTH_MAX: usize = 1_024;
-const MISSING_TOKEN_HINT: &str = "give the token with `--token-file FILE`. `mintmark token server` and `mintmark token generate` on a \
-                    server of the cluster make one";
+const MISSING_TOKEN_HINT: &str = "pass the token with `--token-file FILE`. To create one, run `mintmark token server` or \
+     `mintmark token generate` on a server";
 
 /// Returns the ID of a token.
 pub fn token_id(token: &str) -> String {
@@ -42,7 +42,7 @@ pub fn read_join_token(
         (None, Some(file)) if file.as_os_str() != "-" || !is_terminal => context.read_text(file)?,
         (None, Some(_)) => ask()?,
         (None, None) if is_required && is_terminal => ask()?,
-        (None, None) if is_required => return Err(missing("there is no token")),
+        (None, None) if is_required => return Err(missing("no token was provided")),
         (None, None) => return Ok(None),
     };
     only_word(&text).map(Some)
@@ -53,7 +53,7 @@ fn ask() -> Result<String, Failure> {
     print_note("Paste the token:");
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
-    read.map_err(|e| missing("the token cannot be read").with_cause(&e))?;
+    read.map_err(|e| missing("cannot read the token").with_cause(&e))?;
     Ok(line)
 }
 
@@ -62,7 +62,7 @@ fn only_word(text: &str) -> Result<String, Failure> {
     match (words.next(), words.next()) {
         (Some(token), None) if token.len() <= LENGTH_MAX => Ok(token.to_owned()),
         (None, _) => Err(missing("the token is empty")),
-        _ => Err(missing("the input contains more than a token")),
+        _ => Err(missing("the input contains extra text besides the token")),
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
         for text in ["4f1d", "4f1d\n", " 4f1d\r\n\r\n"] {
             assert_eq!(only_word(text).unwrap(), "4f1d", "{text:?}");
         }
-        for (text, says) in [("\n", "empty"), ("token: 4f1d", "more than")] {
+        for (text, says) in [("\n", "empty"), ("token: 4f1d", "extra text")] {
             let refused = only_word(text).unwrap_err().to_string();
             assert!(refused.contains(says), "{refused}");
         }

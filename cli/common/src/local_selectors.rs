@@ -38,8 +38,8 @@ pub fn no_local_match_reason(selector: &str, disk: &dyn Disk) -> Option<String> 
 
 fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
     match name.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => format!("there is no {kind} called {name}; did you mean unix:{by_number}:{name}?"),
-        false => format!("there is no {kind} {name} on this machine yet"),
+        true => format!("no {kind} is named {name}; did you mean unix:{by_number}:{name}?"),
+        false => format!("{kind} {name} does not exist on this machine yet"),
     }
 }
 
@@ -50,7 +50,7 @@ fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
     let real = match path.canonicalize() {
         Ok(real) => real,
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Some(format!("there is no {text} on this machine yet"));
+            return Some(format!("{text} does not exist on this machine yet"));
         }
         Err(_) => return None,
     };
@@ -59,8 +59,8 @@ fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
     }
     if let Some(interpreter) = interpreter(&real, disk) {
         return Some(format!(
-            "{text} is a script, and its processes have the path of {interpreter}; to tell scripts apart, let each run as a \
-             user of its own, or give their entries hints"
+            "{text} is a script, so its processes have the path of {interpreter}; to distinguish scripts, run \
+             each as a separate user, or add hints to their entries"
         ));
     }
     if disk
@@ -68,12 +68,13 @@ fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
         .is_ok_and(|start| !start.is_empty() && !start.starts_with(PROGRAM_MAGIC))
     {
         return Some(format!(
-            "{text} is no program, and its processes have the path of what reads it, such as python3; to tell scripts apart, \
-             let each run as a user of its own"
+            "{text} is not an executable, so its processes have the path of the interpreter, such as python3; to \
+             distinguish scripts, run each as a separate user"
         ));
     }
     let real = real.display();
-    (real.to_string() != text).then(|| format!("{text} is a link; did you mean unix:path:{real}?"))
+    (real.to_string() != text)
+        .then(|| format!("{text} is a symbolic link; did you mean unix:path:{real}?"))
 }
 
 /// Returns the interpreter in a script's shebang line.
@@ -111,12 +112,12 @@ mod tests {
         assert_eq!(
             joined(&["unix:user:ghost", "unix:uid:1", "unix:path:/no/such"]).as_deref(),
             Some(
-                "there is no user ghost on this machine yet, and there is no /no/such on this machine yet"
+                "user ghost does not exist on this machine yet, and /no/such does not exist on this machine yet"
             )
         );
         let told = joined(&["unix:user:0", "unix:path:/no/such"]).unwrap();
         assert!(
-            told.ends_with("unix:uid:0? Also, there is no /no/such on this machine yet"),
+            told.ends_with("unix:uid:0? Also, /no/such does not exist on this machine yet"),
             "{told}"
         );
     }
@@ -138,7 +139,7 @@ mod tests {
         for (selector, says) in [
             (
                 format!("unix:path:{}", path("shpo")),
-                "there is no /".to_owned(),
+                "/shpo does not exist".to_owned(),
             ),
             (
                 format!("unix:path:{}", path("shop.py")),
@@ -146,7 +147,7 @@ mod tests {
             ),
             (
                 format!("unix:path:{}", path("client.py")),
-                "is no program".to_owned(),
+                "is not an executable".to_owned(),
             ),
             (
                 format!("unix:path:{}", path("link")),
@@ -158,7 +159,7 @@ mod tests {
             ),
             (
                 "unix:user:ghost-of-nobody".to_owned(),
-                "there is no user".to_owned(),
+                "user ghost-of-nobody does not exist".to_owned(),
             ),
             (
                 "unix:user:0".to_owned(),

@@ -334,7 +334,7 @@ fn unprintable(error: &dyn std::error::Error) -> Failure {
     Failure::new(
         "MM-3002",
         Exit::Failure,
-        "cannot write the result in this format",
+        "cannot serialize the result in this format",
     )
     .with_cause(error)
 }
@@ -343,7 +343,7 @@ fn unwritable(error: &std::io::Error) -> Failure {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         return Failure::output_closed();
     }
-    Failure::new("MM-3001", Exit::Failure, "cannot write to the output")
+    Failure::new("MM-3001", Exit::Failure, "cannot write the output")
         .with_cause(error)
         .with_next_step("is the disk full?")
 }

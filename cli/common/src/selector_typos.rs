@@ -40,7 +40,7 @@ pub fn describe_problem(text: &str) -> Option<String> {
     }
     let mut kinds = SELECTOR_KINDS.iter();
     if kinds.any(|(kind, _)| text.contains(&format!(",{kind}:"))) {
-        return Some("these are several: repeat `--selector` for each".to_owned());
+        return Some("it contains multiple selectors: repeat `--selector` for each".to_owned());
     }
     if let Some(rest) = text.strip_prefix("unix:") {
         return problem_of_unix(rest);
@@ -49,9 +49,7 @@ pub fn describe_problem(text: &str) -> Option<String> {
         return Some(problem);
     }
     if names(kind).is_some_and(|names| names.contains(&value)) {
-        return Some(format!(
-            "write what it must be after another colon: {text}:…"
-        ));
+        return Some(format!("add a value after another colon: {text}:…"));
     }
     let meant = suggest_selector(text).or_else(|| without_kind(text));
     meant.map(|meant| format!("did you mean {meant}?"))
@@ -72,11 +70,11 @@ fn problem_of_unix(rest: &str) -> Option<String> {
     if !UNIX.contains(&name) {
         return Some(match closest_word(name, &UNIX) {
             Some(near) => format!("did you mean unix:{near}:{value}?"),
-            None => format!("the selectors of kind unix are {}", UNIX.join(", ")),
+            None => format!("valid unix selectors are {}", UNIX.join(", ")),
         });
     }
     if value.trim() != value || value.is_empty() {
-        return Some("it is empty, or begins or ends with a space".to_owned());
+        return Some("it is empty, or starts or ends with a space".to_owned());
     }
     match name {
         "uid" | "gid" | "supplementary_gid" if !value.bytes().all(|b| b.is_ascii_digit()) => {
@@ -85,7 +83,7 @@ fn problem_of_unix(rest: &str) -> Option<String> {
         "path" => problem_of_path(value),
         "sha256" if !is_sha256(value) => Some(match value.to_ascii_lowercase() {
             lower if is_sha256(&lower) => format!("did you mean unix:sha256:{lower}?"),
-            _ => "write the 64 hexadecimal digits that `sha256sum` prints for the file".to_owned(),
+            _ => "use the 64 hexadecimal digits that `sha256sum` prints for the file".to_owned(),
         }),
         _ => None,
     }
@@ -98,14 +96,15 @@ fn problem_of_value(text: &str) -> Option<String> {
     let has_unit_type = || UNIT_TYPES.iter().any(|suffix| value.ends_with(suffix));
     match (kind, name) {
         ("systemd", "id") if !has_unit_type() => Some(format!("did you mean {text}.service?")),
-        ("systemd", "id") if value.contains('*') || value.contains("@.") => {
-            Some("name one unit; systemd:fragment_path matches every instance of a template".into())
-        }
+        ("systemd", "id") if value.contains('*') || value.contains("@.") => Some(
+            "specify a single unit; systemd:fragment_path matches every instance of a template"
+                .into(),
+        ),
         ("systemd", "fragment_path") if !value.is_empty() && !value.starts_with('/') => {
-            Some("write the path that `systemctl show -P FragmentPath UNIT` prints".to_owned())
+            Some("use the path that `systemctl show -P FragmentPath UNIT` prints".to_owned())
         }
         ("tpm", "pub_hash") if !is_sha256(value) => {
-            Some("write the 64 lower-case digits that `mintmark tpm ek` prints".to_owned())
+            Some("use the 64 lowercase hexadecimal digits that `mintmark tpm ek` prints".to_owned())
         }
         _ => None,
     }
@@ -120,7 +119,7 @@ fn is_sha256(text: &str) -> bool {
 fn problem_of_path(text: &str) -> Option<String> {
     let path = Path::new(text);
     if text.starts_with(['~', '$']) || path.components().any(|one| one == Component::ParentDir) {
-        return Some("write the whole path, as `realpath` prints it".to_owned());
+        return Some("use the absolute path, as printed by `realpath`".to_owned());
     }
     let whole = std::path::absolute(path).ok()?;
     (whole.as_os_str() != text).then(|| format!("did you mean unix:path:{}?", whole.display()))
@@ -220,9 +219,9 @@ mod tests {
             ("unix:uid:root", "number"),
             ("unix:uid:", "empty"),
             ("unix:uid:0,unix:path:/usr/bin/a", "repeat"),
-            ("unix:path:~/web", "whole path"),
-            ("unix:path:$HOME/web", "whole path"),
-            ("unix:path:/srv/../web", "whole path"),
+            ("unix:path:~/web", "absolute path"),
+            ("unix:path:$HOME/web", "absolute path"),
+            ("unix:path:/srv/../web", "absolute path"),
             ("unix:sha256:abc", "64"),
             ("systemd:id:web@.service", "template"),
             ("systemd:fragment_path:web.service", "FragmentPath"),

@@ -68,10 +68,10 @@ pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Fai
         [one] => Ok((*one).to_owned()),
         several if several.contains(&input) => Ok(input.to_owned()),
         several => {
-            let what = format!("`{input}` can mean {} identifiers", several.len());
+            let what = format!("`{input}` is ambiguous: it matches {} IDs", several.len());
             Err(Failure::new("MM-3210", Exit::Usage, what)
                 .with_reason(several.join("\n"))
-                .with_next_step("give the whole identifier of the one that you mean"))
+                .with_next_step("specify the full ID"))
         }
     }
 }

@@ -13,10 +13,10 @@ pub fn spiffe_id_to_wire(field: &str, text: &str) -> Result<types::Spiffeid, Fai
         Failure::new(
             "MM-3203",
             Exit::Usage,
-            format!("{field} is not a SPIFFE ID: `{text}`"),
+            format!("{field} is not a valid SPIFFE ID: `{text}`"),
         )
         .with_cause(&e)
-        .with_next_step("write spiffe://<trust domain>/<path>")
+        .with_next_step("use the format spiffe://<trust domain>/<path>")
     })?;
     Ok((&parsed).into())
 }

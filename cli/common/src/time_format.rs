@@ -16,7 +16,8 @@ pub const SECONDS_MAX: i64 = 253_402_300_799;
 pub fn parse_unix_time(text: &str) -> Result<i64, String> {
     let refuse = |hint: String| {
         format!(
-            "{text:?} is not a time{hint}: write 2027-01-31, 2027-01-31T18:00:00Z or seconds since 1970"
+            "{text:?} is not a valid time{hint}: use 2027-01-31, 2027-01-31T18:00:00Z or a Unix timestamp in \
+             seconds"
         )
     };
     let spelled = with_separators(text.trim());
@@ -144,8 +145,8 @@ mod tests {
                 "1801353600000",
                 "milliseconds; did you mean 2027-01-31T00:00:00Z?",
             ),
-            ("-1", "write 2027-01-31"),
-            ("2027013é", "write 2027-01-31"),
+            ("-1", "use 2027-01-31"),
+            ("2027013é", "use 2027-01-31"),
         ] {
             let refused = parse_unix_time(text).unwrap_err();
             assert!(refused.contains(hint), "{refused}");

@@ -184,7 +184,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         let what = format!("{path} already exists, for an agent of {there}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
-            .with_next_step("to start over, move the file away"));
+            .with_next_step("to start over, move or delete the file"));
     }
     let configured = match &config.evidence {
         AttestationEvidence::Method(method) => method.attestor(&context.host).method(),
@@ -194,13 +194,13 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         let what = format!("{path} already exists, for an agent that attests with {configured}");
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
-            .with_next_step("to start over, move the file away"));
+            .with_next_step("to start over, move or delete the file"));
     }
     check_options_match(args, file, context)?;
     let has_token = args.token.is_some() || args.token_file.is_some();
     if has_token && matches!(config.evidence, AttestationEvidence::Method(_)) {
         print_note(&format!(
-            "warning: the token is not used, because {path} makes the agent attest with {configured}"
+            "warning: the token is ignored, because {path} configures the agent to attest with {configured}"
         ));
     }
     let port = mintmark_proto::header::DEFAULT_API_PORT;
@@ -214,7 +214,8 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
         .any(|one| config.server_addresses.contains(one))
     {
         print_note(&format!(
-            "warning: --server is not used, because {path} names other servers. To change them, edit `server_addresses` there"
+            "warning: --server is ignored, because {path} lists different servers. To change them, edit \
+             `server_addresses` in that file"
         ));
     }
     let pin = args.pin.trim_start_matches("sha256:").to_ascii_lowercase();
@@ -225,12 +226,12 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     };
     let socket = context.host.network.connect_unix(&paths.admin_socket);
     if socket.await.is_ok() {
-        let what = "the agent runs, and its configuration pins another trust-domain key";
+        let what = "the agent is running, and its configuration pins a different trust-domain key";
         let stop = DaemonRole::Agent.stop_command(file);
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_reason("nothing was changed")
             .with_next_step(format!(
-                "if the key was replaced: {stop}, then repeat the command"
+                "if the key was replaced: {stop}, then rerun the command"
             )));
     }
     let mut text = context.read_text(file)?;
@@ -239,7 +240,7 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     }
     context.write(file, &text, 0o644)?;
     print_note(&format!(
-        "{path} pins the new trust-domain key now; the rest is unchanged"
+        "{path} now pins the new trust-domain key; the rest is unchanged"
     ));
     Ok(())
 }
@@ -270,12 +271,12 @@ fn check_options_match(args: &InitArgs, file: &Path, context: &Context) -> Resul
         return Ok(());
     }
     let what = format!(
-        "{} already exists, with other attestor settings",
+        "{} already exists with different attestor settings",
         file.display()
     );
     Err(Failure::new("MM-3514", Exit::Conflict, what)
         .with_reason(format!("{}; nothing was changed", differences.join("; ")))
-        .with_next_step("edit the file, or move it away and repeat the command; then restart the agent if it is running"))
+        .with_next_step("edit the file, or move it and rerun the command; then restart the agent if it is running"))
 }
 
 fn write(
@@ -285,7 +286,7 @@ fn write(
     context: &Context,
 ) -> Result<(), Failure> {
     let trust_domain = TrustDomain::from_id_or_name(&args.trust_domain).map_err(|e| {
-        let what = format!("--trust-domain cannot be {:?}", args.trust_domain);
+        let what = format!("invalid --trust-domain {:?}", args.trust_domain);
         Failure::new("MM-3516", Exit::Usage, what).with_cause(&e)
     })?;
     let servers = args.servers.iter();
@@ -328,7 +329,7 @@ async fn start(
     let mut service = StartingDaemon::start(DaemonRole::Agent, run_mode, paths, context).await?;
     service.wait_until_ready(args.setup.wait).await?;
     let mut client = AgentAdminClient::new(socket_channel(&context.host, &paths.admin_socket));
-    let status = send_request("ask the agent", client.get_status(GetStatusRequest {})).await?;
+    let status = send_request("query the agent", client.get_status(GetStatusRequest {})).await?;
     // Prefer the node name: the agent ID changes on re-attestation.
     let name = status.node_names.first();
     let next = format!(
@@ -347,7 +348,7 @@ async fn start(
         "configuration": paths.config.display().to_string() => label("configuration");
         "workload_socket": socket => label("SPIFFE_ENDPOINT_SOCKET");
         _: next => label("next, on a server");
-        _: pid.map(|pid| format!("{pid}; `kill {pid}` stops it")).unwrap_or_default() => optional_label("process");
+        _: pid.map(|pid| format!("{pid}; stop it with `kill {pid}`")).unwrap_or_default() => optional_label("process");
     })?;
     warn_about_duplicate_name(&status);
     Ok(())
@@ -360,9 +361,9 @@ fn warn_about_duplicate_name(status: &Status) {
     };
     let (id, trust_domain) = (&status.agent_id, &status.trust_domain);
     print_note(&format!(
-        "\nwarning: another machine is {name} too, so both get the identities of the entries that have this name as their parent. On a server:\n\
-         if this machine replaces the other one, run `mintmark agent evict {other}`\n\
-         if not, run `mintmark agent evict {id}`, then `mintmark token generate --spiffe-id spiffe://{trust_domain}/node/NAME` \
-         with a new name, and the command that it prints here"
+        "\nwarning: another node is also named {name}, so both get the identities of entries with this parent. \
+         On a server:\nif this node replaces the other one, run `mintmark agent evict {other}`\notherwise, run \
+         `mintmark agent evict {id}`, then `mintmark token generate --spiffe-id \
+         spiffe://{trust_domain}/node/NAME` with a new name, and run the command that it prints on this node"
     ));
 }

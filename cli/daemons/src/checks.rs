@@ -125,7 +125,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
         let restart = DaemonRole::Agent.restart_command(path);
         let mut client = AgentAdminClient::new(socket_channel(&context.host, socket));
         let asked = client.get_status(admin::GetStatusRequest {});
-        match send_request("ask the agent", asked).await {
+        match send_request("query the agent", asked).await {
             Ok(status) => findings.extend(agent::agent_findings(&status, context.now(), &restart)),
             Err(failure) => findings.push(failed_request_finding(&failure, &restart)),
         }
@@ -146,7 +146,7 @@ fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
 fn invalid_config_finding(path: &Path, error: &dyn std::error::Error) -> Finding {
     let first = mintmark_runtime::error_text::describe_with_causes(error);
     Finding::new("configuration", Severity::Critical, first)
-        .with_reason("the daemon does not start with it")
+        .with_reason("the daemon cannot start with this configuration")
         .fix(format!("mintmark config check {}", quote_path(path)))
 }
 
@@ -158,15 +158,15 @@ fn not_running_finding(role: DaemonRole, path: &Path, error: &std::io::Error) ->
         );
         return Finding::new("running", Severity::Warning, what).fix("sudo mintmark doctor");
     }
-    let what = format!("the {} does not run", role.name());
+    let what = format!("the {} is not running", role.name());
     Finding::new("running", Severity::Critical, what)
-        .with_reason("it is configured, but nothing listens on its admin socket")
+        .with_reason("it is configured, but nothing is listening on its admin socket")
         .fix(role.start_command(path))
 }
 
 /// Returns the finding for a server that is stopped because its disk is full.
 fn disk_full_finding() -> Finding {
-    let what = "the server does not run, because its disk is full";
+    let what = "the server is not running, because its disk is full";
     Finding::new("running", Severity::Critical, what)
-        .fix("free some space first: the finding `disk-space` says how")
+        .fix("free some space first: see the `disk-space` finding")
 }

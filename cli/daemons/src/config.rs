@@ -87,7 +87,7 @@ pub async fn run(command: ConfigCommand, context: &Context) -> Result<(), Failur
                 Finding::new("configuration", Severity::Warning, what)
                     .fix(fix)
                     .with_reason(
-                        "a daemon with the variables of this shell may not reach other services",
+                        "a daemon with this shell's environment may be unable to reach other services",
                     )
                     .about(role.name())
             }),
@@ -122,10 +122,10 @@ fn report(
     if critical.is_empty() {
         return Ok(());
     }
-    let what = format!("the {kind} cannot work with {}", file.display());
+    let what = format!("the {kind} cannot run with {}", file.display());
     Err(Failure::new("MM-3910", Exit::Usage, what)
         .with_reason(critical.join("\n"))
-        .with_next_step("follow the `fix` of each critical finding, and check again"))
+        .with_next_step("apply the `fix` for each critical finding, then check again"))
 }
 
 /// Lowers the finding about a join token file that does not exist yet. Installers check the configuration first, and
@@ -134,7 +134,7 @@ fn allow_pending_token(findings: &mut [Finding], token: &Path, context: &Context
     if context.host.disk.exists(token).unwrap_or(true) {
         return;
     }
-    let missing = format!("{} cannot be used", token.display());
+    let missing = format!("cannot use {}", token.display());
     for finding in findings
         .iter_mut()
         .filter(|one| one.what.starts_with(&missing))
@@ -262,9 +262,12 @@ fn kind_of(
             // The keys may be missing because the file is not valid TOML or YAML.
             parse::<IgnoredAny>(&text, ConfigFormat::from_path(path), path)
                 .map_err(|error| refused(&error))?;
-            let what = format!("{} could configure a server or an agent", path.display());
+            let what = format!(
+                "cannot determine whether {} configures a server or an agent",
+                path.display()
+            );
             Err(Failure::new("MM-3521", Exit::Usage, what)
-                .with_reason("it has no key that is specific to either")
+                .with_reason("it has no server-specific or agent-specific key")
                 .with_next_step("specify --kind server or --kind agent"))
         }
     }

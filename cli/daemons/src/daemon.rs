@@ -57,7 +57,7 @@ impl RunArgs {
         if !self.exit_with_parent {
             return Ok(None);
         }
-        let problem = "standard input is not the parent's pipe";
+        let problem = "standard input is not a pipe from the parent process";
         let parent = ParentProcess::from_stdin();
         parent
             .map(Some)

@@ -63,7 +63,7 @@ pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     {
         let root = layout.root().display();
         print_note(&format!(
-            "{root} has other files; the cluster puts its own beside them"
+            "{root} is not empty; the cluster's files are created next to the existing ones"
         ));
     }
     let outcome = cluster(&args, &layout, is_directory_temporary, started, context).await;
@@ -194,15 +194,16 @@ async fn start(
 
 /// Builds the startup timeout error, including what the cluster is waiting for if known.
 fn late(layout: &DevDirectory, running: &RunningDaemons) -> Failure {
-    let what = "the cluster does not serve an SVID";
+    let what = "the cluster did not issue an SVID";
     let failure = Failure::new("MM-3120", Exit::Timeout, what);
     let limit = format!("not within {} s", START_TIMEOUT.as_secs());
     match running.awaited_external_servers() {
         Some(missing) => failure.with_reason(format!("{limit}: {missing}")).with_next_step(
-            "start them again (`mintmark server run --config FILE`), then this cluster; or create a new one with another --dir",
+            "restart them (`mintmark server run --config FILE`), then start this cluster; or create a new one \
+             with a different --dir",
         ),
         None => failure.with_reason(limit).with_next_step(format!(
-            "look at {}",
+            "see {}",
             layout.root().join(layout::LOGS_DIRECTORY).display()
         )),
     }
@@ -316,7 +317,7 @@ fn held(path: &Path) -> Failure {
     let what = format!("cannot use {}", path.display());
     Failure::new("MM-3100", Exit::Failure, what)
         .with_reason("another `mintmark dev` is using it")
-        .with_next_step("stop that one first, or choose another directory with --dir")
+        .with_next_step("stop it first, or choose another directory with --dir")
 }
 
 /// Removes a directory that this command created, keeping the logs if an error refers to them.

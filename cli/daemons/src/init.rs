@@ -72,8 +72,8 @@ pub async fn run(args: InitArgs, context: &Context) -> Result<u8, Failure> {
 fn token(args: &InitArgs, is_new: bool, context: &Context) -> Result<Option<String>, Failure> {
     if args.token.is_some() {
         print_note(
-            "warning: other users of this machine can read --token while the command runs, and a server that joins with it gets \
-             all keys of the cluster: use --token-file instead",
+            "warning: other users on this machine can read --token while the command runs, and a server that \
+             joins with it receives all of the cluster's keys: use --token-file instead",
         );
     }
     let is_needed = is_new && args.join.is_some();
@@ -89,7 +89,7 @@ async fn in_foreground(report: &InitReport<'_>, paths: &DaemonPaths) -> Result<u
     let context = report.context;
     let socket = &paths.admin_socket;
     if context.host.network.connect_unix(socket).await.is_ok() {
-        let what = format!("the server runs already, at {}", socket.display());
+        let what = format!("the server is already running at {}", socket.display());
         return Err(Failure::new("MM-3514", Exit::Conflict, what)
             .with_next_step("stop it first, or omit --foreground"));
     }

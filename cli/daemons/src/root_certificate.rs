@@ -37,7 +37,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = DurationText::parse(text).map_err(|error| error.to_string())?;
     match (DEFAULT_CA_TTL..=CA_TTL_MAX).contains(&ttl.0) {
         true => Ok(ttl.0),
-        false => Err("must be between a day and 100 years".to_owned()),
+        false => Err("must be between 1 day and 100 years".to_owned()),
     }
 }
 
@@ -54,11 +54,11 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
     let checked = table.and_then(|raw| Some((raw.check(&mut |_, _| {})?, raw.certificate)));
     let Some((settings, certificate)) = checked else {
         let what = format!(
-            "{} has no table `upstream.key_service`",
+            "{} has no `upstream.key_service` section",
             args.config.display()
         );
         return Err(Failure::new(FAILED, Exit::Usage, what)
-            .with_next_step("add it, as docs/guides/root-in-hsm.md shows"));
+            .with_next_step("add it as described in docs/guides/root-in-hsm.md"));
     };
     let file = args.csr.as_deref().unwrap_or(&certificate);
     refuse_to_overwrite(file, context)?;
@@ -88,7 +88,8 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
     context.output.print_record(&record! {
         "certificate": file.display().to_string() => label("certificate");
         "expires_at": validity.not_after.to_string() => label("expires");
-        _: "copy this file and the table `upstream.key_service` to every server, then restart the servers one at a time" => label("next");
+        _: "copy this file and the `upstream.key_service` section to every server, then restart the servers \
+             one at a time" => label("next");
     })
 }
 
@@ -98,6 +99,6 @@ fn refuse_to_overwrite(file: &Path, context: &Context) -> Result<(), Failure> {
     }
     let what = format!("{} exists", file.display());
     Err(Failure::new(FAILED, Exit::Conflict, what).with_next_step(
-        "keep using it, or name another file: docs/guides/root-in-hsm.md shows how to replace a root",
+        "keep using it, or specify another file: see docs/guides/root-in-hsm.md to replace a root",
     ))
 }

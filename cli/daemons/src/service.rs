@@ -87,8 +87,8 @@ impl SetupArgs {
         if self.dir.is_some() || nix::unistd::geteuid().is_root() {
             return Ok(());
         }
-        let what = "only root can set up a daemon of this machine";
-        let next = "run the command with sudo, or name a directory of your own with --dir";
+        let what = "setting up a system daemon requires root";
+        let next = "run the command with sudo, or specify a directory that you own with --dir";
         Err(Failure::new("MM-3510", Exit::Denied, what).with_next_step(next))
     }
 }
@@ -248,7 +248,7 @@ impl<'a> StartingDaemon<'a> {
                 );
                 return Err(Failure::new("MM-3512", Exit::Timeout, what)
                     .with_reason("it is still retrying")
-                    .with_next_step(format!("see what it waits for: {}", self.log_line())));
+                    .with_next_step(format!("see what it is waiting for: {}", self.log_line())));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -258,19 +258,20 @@ impl<'a> StartingDaemon<'a> {
     /// Fails if the daemon has exited.
     fn check(&mut self) -> Result<(), Failure> {
         let failed = |how: &str| {
-            let what = format!("the {} ended{how}", self.role.name());
+            let what = format!("the {} exited{how}", self.role.name());
             Failure::new("MM-3511", Exit::Failure, what)
         };
         match &mut self.runner {
             Runner::Systemd
                 if systemctl(&["is-failed", "--quiet", self.role.systemd_unit()]).is_ok() =>
             {
-                Err(failed("").with_next_step(format!("see why: {}", self.log_line())))
+                Err(failed("").with_next_step(format!("check the log: {}", self.log_line())))
             }
             Runner::Process(child) => match child.try_wait() {
                 Ok(Some(status)) => {
                     let log = read_exit_message(&self.paths.log_file(), &*self.context.host.disk);
-                    let next = "fix that, then repeat the command: it continues where it stopped";
+                    let next =
+                        "fix the problem, then rerun the command: it resumes where it stopped";
                     Err(failed(&format!(": {status}"))
                         .with_reason(log)
                         .with_next_step(next))
@@ -309,10 +310,10 @@ fn check_program() -> Result<(), Failure> {
         return Ok(());
     }
     let own = own.display();
-    let what = format!("systemd does not find {own}");
+    let what = format!("systemd cannot find {own}");
     Err(
         Failure::new("MM-3513", Exit::Failure, what).with_next_step(format!(
-            "install -m 755 {own} /usr/local/bin/mintmark, then repeat the command with `mintmark`"
+            "install -m 755 {own} /usr/local/bin/mintmark, then rerun the command with `mintmark`"
         )),
     )
 }

@@ -86,7 +86,7 @@ pub fn give_files_to_service_user(
     for folder in [&config.data_dir, &config.keys_dir] {
         disk.change_owner(folder, owner).map_err(|error| {
             let folder = folder.display();
-            let what = format!("cannot give {folder} to the server's user");
+            let what = format!("cannot change the owner of {folder} to the server's user");
             Failure::new("MM-3416", Exit::Failure, what)
                 .with_cause(&error)
                 .with_next_step(format!("chown -R {}:{} {folder}", owner.uid, owner.gid))
@@ -120,8 +120,8 @@ impl Credential {
         Err(Failure::new("MM-3650", Exit::Failure, what)
             .with_reason(format!("none of these files exists: {}", looked.join(", ")))
             .with_next_step(format!(
-                "put back the key that this server had. A server that is restored from a backup may have a new one: \
-                 mkdir -p -m 700 /etc/credstore && (umask 077; head -c 32 /dev/urandom >/etc/credstore/{name})"
+                "restore this server's key. If you are restoring from a backup, you can create a new one: mkdir \
+                 -p -m 700 /etc/credstore && (umask 077; head -c 32 /dev/urandom >/etc/credstore/{name})"
             )))
     }
 
@@ -165,7 +165,7 @@ impl Credential {
             let what = format!("cannot read the credential {}", self.file.display());
             let failure = Failure::new("MM-3650", Exit::Failure, what).with_cause(&error);
             failure.with_next_step(
-                "run the command as root, on the machine that the credential was made for",
+                "run the command as root, on the machine that the credential was created for",
             )
         })
     }
@@ -178,12 +178,12 @@ impl Credential {
             return Ok(());
         };
         let file = self.file.display();
-        let what = format!("{file} is not the key of this server");
+        let what = format!("{file} is not this server's key");
         Err(Failure::new("MM-3651", Exit::Failure, what)
             .with_cause(&error)
             .with_next_step(format!(
-                "put the key that the server had into {file}. If it is lost, nothing opens this server's data: restore a \
-                 backup into empty directories, see docs/runbooks/restore.md"
+                "restore the server's original key to {file}. If the key is lost, this server's data cannot be \
+                 decrypted: restore a backup into empty directories, as described in docs/runbooks/restore.md"
             )))
     }
 }

@@ -34,19 +34,19 @@ const COMMAND_SYNONYMS: [(&str, &str); 21] = [
 const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
     (
         "stop",
-        "Ctrl-C ends `mintmark dev`, and `systemctl stop` an installed daemon",
+        "stop `mintmark dev` with Ctrl-C, or an installed daemon with `systemctl stop`",
     ),
     (
         "down",
-        "Ctrl-C ends `mintmark dev`, and `systemctl stop` an installed daemon",
+        "stop `mintmark dev` with Ctrl-C, or an installed daemon with `systemctl stop`",
     ),
     (
         "agent unban",
-        "a banned machine comes back with a new token: `mintmark token generate`",
+        "a banned node can rejoin with a new token: `mintmark token generate`",
     ),
     (
         "agent delete",
-        "`mintmark agent evict` removes an agent, `mintmark agent ban` shuts it out",
+        "`mintmark agent evict` removes an agent, and `mintmark agent ban` prevents it from attesting again",
     ),
 ];
 
@@ -130,26 +130,29 @@ fn near_command(words: &[&str], invalid: &str) -> Option<String> {
 fn argument(words: &[&str], invalid: &str) -> Option<String> {
     if words.first() == Some(&"dev") && !invalid.starts_with('-') {
         return Some(format!(
-            "write `--` before the command: mintmark dev --exec -- {invalid}"
+            "add `--` before the command: mintmark dev --exec -- {invalid}"
         ));
     }
     if words.first() == Some(&"explain") && invalid == "--user" {
-        return Some("write --uid $(id -u NAME)".to_owned());
+        return Some("use --uid $(id -u NAME)".to_owned());
     }
     if invalid == "--since" && words.contains(&"audit") && words.contains(&"tail") {
-        return Some("`mintmark audit list --since 5m` prints the leaves since then".to_owned());
+        return Some("use `mintmark audit list --since 5m` to list recent events".to_owned());
     }
     if words.contains(&"--selector") && invalid.contains(':') {
         return Some(format!("repeat the flag: --selector {invalid}"));
     }
     if invalid == "--ttl" && words.first() == Some(&"entry") {
-        return Some("an entry has --x509-svid-ttl and --jwt-svid-ttl".to_owned());
+        return Some("use --x509-svid-ttl or --jwt-svid-ttl".to_owned());
     }
     // Clap reports SPIRE's `-spiffeID` as the short flag `-s`.
     let long = words.iter().find(|word| {
         word.len() > 2 && word.starts_with(invalid) && !word.starts_with("--") && invalid.len() == 2
     })?;
-    Some(format!("long flags have two dashes: {}", with_dashes(long)))
+    Some(format!(
+        "long flags start with two dashes: {}",
+        with_dashes(long)
+    ))
 }
 
 /// Converts `-spiffeID` to `--spiffe-id`.

@@ -96,7 +96,7 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
     context.output.print_records(records, "grants to review")?;
     if !grants.is_empty() && !context.output.is_machine_readable() {
         print_note(
-            "Confirm them with `mintmark access confirm`, or end them with `mintmark grant delete`.",
+            "Confirm them with `mintmark access confirm`, or remove them with `mintmark grant delete`.",
         );
     }
     Ok(())

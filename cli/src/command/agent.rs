@@ -181,7 +181,7 @@ fn warn_about_duplicate_names(agents: &[AttestedAgent]) {
     for shared in DuplicateNodeName::find_among(admitted.map(|agent| &agent.sight)) {
         let (what, fix) = (shared.problem_description(), shared.fix());
         print_note(&format!(
-            "\nwarning: {what}, and all of them get the identities of the entries under this name\nnext: {fix}"
+            "\nwarning: {what}, and all of them get the identities of entries with this parent\nnext: {fix}"
         ));
     }
 }

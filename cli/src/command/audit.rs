@@ -179,12 +179,15 @@ pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure
 async fn tail(mut client: Client, args: &TailArgs, context: &Context) -> Result<(), Failure> {
     let mut stream = args
         .freshness()
-        .send_request("read the log", args.range(), |request| client.tail(request))
+        .send_request("read the audit log", args.range(), |request| {
+            client.tail(request)
+        })
         .await?;
     let mut left = args.limit.unwrap_or(u64::MAX);
     loop {
         let message = stream.message().await;
-        let Some(message) = message.map_err(|e| Failure::from_status("read the log", &e))? else {
+        let Some(message) = message.map_err(|e| Failure::from_status("read the audit log", &e))?
+        else {
             return Ok(());
         };
         for (index, bytes) in (message.first_index..).zip(&message.leaves) {

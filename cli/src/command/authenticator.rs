@@ -101,7 +101,7 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
         AuthenticatorCommand::Withdraw { id } => {
             let mut client = connect_approvals(context).await?;
             let asked = client.withdraw_authenticator(wire::WithdrawAuthenticatorRequest { id });
-            let done = send_request("withdraw the authenticator", asked).await?;
+            let done = send_request("revoke the authenticator", asked).await?;
             context
                 .output
                 .print_record(&describe(&done.authenticator.unwrap_or_default()))
@@ -143,7 +143,7 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
         .as_ref()
         .is_err_and(|failure| failure.reason().contains(&code))
     {
-        print_note("To add this, sign in again.");
+        print_note("To add this authenticator, sign in again.");
         login::reauthenticate(context).await?;
         added = send_authenticator(&authenticator, context).await;
     }
@@ -178,16 +178,16 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
 
 /// The error for a cluster with no approval page, which authenticators require.
 pub fn no_signing_page_error() -> Failure {
-    let what = "this cluster has no page where authenticators sign";
+    let what = "this cluster has no approval page for authenticators";
     Failure::new("MM-3720", Exit::NotFound, what).with_next_step(
-        "an admin sets its URL: `mintmark governance approvals --page https://approvals.example.org`",
+        "ask an admin to set its URL: `mintmark governance approvals --page https://approvals.example.org`",
     )
 }
 
 /// Opens a URL in the browser if requested, and prints it so that it can be opened manually.
 pub fn open_or_print_url(url: &str, should_open_browser: bool) {
     let how = match should_open_browser && browser::open(url) {
-        true => "A browser opens. If it does not, go to",
+        true => "Opening a browser. If it does not open, go to",
         false => "Go to",
     };
     print_note(&format!("{how}\n\n  {url}\n"));

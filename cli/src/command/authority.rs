@@ -161,7 +161,7 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
                 if args.includes_x509() && find_authority(&mut client, is_imported).await.is_some()
                 {
                     print_note(&format!(
-                        "the X.509 authority is replaced only by an import: {IMPORT_STEPS}"
+                        "the X.509 authority can only be replaced by an import: {IMPORT_STEPS}"
                     ));
                 }
                 announce_to_operator(channel, AuthorityChange::Planned).await;
@@ -269,7 +269,7 @@ fn show(
     context: &Context,
 ) -> Result<(), Failure> {
     let authority = authority
-        .ok_or_else(|| invalid_response_error("the server's response has no authority"))?;
+        .ok_or_else(|| invalid_response_error("the server's response contains no authority"))?;
     let record = describe(&authority).and_lines([("next", next(&authority))]);
     context.output.print_record(&record)
 }
@@ -282,23 +282,23 @@ fn after_taint(authority: &state::Authority) -> String {
              {IMPORT_STEPS}.\nThen run `mintmark authority revoke {id}`"
         ),
         Life::Active => format!(
-            "it signs nothing more. The cluster activates another authority within seconds, and agents replace\n\
-             what this one signed. Wait until `mintmark authority list` shows it as old, then run\n\
-             `mintmark authority revoke {id}`"
+            "it no longer signs. The cluster activates another authority within seconds, and agents renew\nthe \
+             affected SVIDs. Wait until `mintmark authority list` shows it as old, then run\n`mintmark authority \
+             revoke {id}`"
         ),
         Life::Old => format!(
-            "agents that reach a server replace what it signed within about ten seconds. Then run\n\
-             `mintmark authority revoke {id}`"
+            "connected agents renew the affected SVIDs within about ten seconds. Then run\n`mintmark authority \
+             revoke {id}`"
         ),
-        _ => "it never signed, so the cluster retires it, and there is nothing to revoke: see\n\
-              `mintmark authority list`"
+        _ => "it was never active, so the cluster retires it, and there is nothing to revoke: see\n`mintmark \
+             authority list`"
             .to_owned(),
     }
 }
 
 fn after_revoke(authority: &state::Authority) -> String {
     if authority.foreign {
-        return "workloads do not accept what it signed any more, and `mintmark import spire` does not add it again"
+        return "workloads no longer accept its SVIDs, and `mintmark import spire` does not add it again"
             .to_owned();
     }
     if !authority.upstream_chain.is_empty() {
@@ -308,18 +308,18 @@ fn after_revoke(authority: &state::Authority) -> String {
             |certificate| certificate.validity().not_after,
         );
         return format!(
-            "servers, agents and contexts do not accept what it signed any more. Workloads do until {end}, because\n\
-             they trust its upstream root. If its key may be compromised, replace the root"
+            "servers, agents and contexts no longer accept its SVIDs. Workloads accept them until {end}, \
+             because\nthey trust its upstream root. If its key may be compromised, replace the root"
         );
     }
-    "it is gone from the trust bundle, and its key from the vault. Agents that reach a server get the new\n\
-     bundle at once. Replace copies kept elsewhere with the output of `mintmark bundle show`"
+    "it was removed from the trust bundle, and its key from the vault. Connected agents get the new\nbundle \
+     immediately. Replace copies kept elsewhere with the output of `mintmark bundle show`"
         .to_owned()
 }
 
 fn after_own_revocation(authority: &state::Authority) -> String {
     format!(
-        "it signed your own sign-in as well: run `mintmark login`.\n{}",
+        "it also signed your session's SVID: run `mintmark login`.\n{}",
         after_revoke(authority)
     )
 }

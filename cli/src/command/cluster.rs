@@ -153,7 +153,7 @@ pub async fn run(command: ClusterCommand, context: &Context) -> Result<(), Failu
             let finished = send_with_approval(context, "finish the upgrade", asked, call).await?;
             context.output.print_record(&record! {
                 "format": finished.format => label("format");
-                _: "servers of the older release can neither start nor join any more" => label("finished");
+                _: "servers that run the older release can no longer start or join" => label("finished");
             })
         }
         #[cfg(feature = "daemons")]

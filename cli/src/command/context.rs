@@ -91,7 +91,7 @@ fn describe(name: &ContextName, cluster: &ClusterContext, is_current: bool) -> R
         "trust_domain": cluster.trust_domain.as_str();
         _: identity.as_deref().unwrap_or_default() => wide("IDENTITY");
         "pin": pin => wide("PIN");
-        _: format!("{pin}, which the servers have shown") => label("pin");
+        _: format!("{pin}, as presented by the servers") => label("pin");
         "identity": identity => optional, optional_label("identity");
     }
 }
@@ -144,9 +144,9 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     let name = ContextName::parse(&args.name)?;
     let contexts = Contexts::require_for_user(host)?;
     let given = RemoteCluster::from_addresses(connect)?.ok_or_else(|| {
-        let what = "no server address was given";
+        let what = "no server address was specified";
         Failure::new("MM-3621", Exit::Usage, what).with_next_step(
-            "add --server HOST:PORT; on a server, `mintmark context invite` prints the whole line",
+            "add --server HOST:PORT, or run `mintmark context invite` on a server to print the full command",
         )
     })?;
     let (trust_domain, statement) = match (args.trust_domain, args.pin) {
@@ -185,7 +185,8 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
     if !is_current && !context.output.is_machine_readable() {
         let name = name.as_str();
         print_note(&format!(
-            "\nTo send commands there: `--context {name}`, or for all of them `mintmark context use {name}`"
+            "\nTo use this context, add `--context {name}`, or make it the default with `mintmark context use \
+             {name}`"
         ));
     }
     Ok(())
@@ -199,11 +200,11 @@ async fn identify_cluster(
     let (connect, host) = (&context.args, &context.host);
     let own = given.identity(connect, host).await;
     let (own, bundle) = own.map_err(|failure| {
-        let what = "the cluster cannot be recognised without a pin";
+        let what = "cannot authenticate the cluster without a pin";
         Failure::new("MM-3622", Exit::Usage, what)
             .with_reason(failure.reason())
             .with_next_step(
-                "on a server, run `mintmark context invite`, and paste the line that it prints",
+                "run `mintmark context invite` on a server, and paste the command that it prints",
             )
     })?;
     let trust_domain = bundle.trust_domain.clone();

@@ -113,7 +113,7 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
 fn name_sign_in(failure: Failure) -> Failure {
     match failure.reason().starts_with("MM-1102") {
         true => failure
-            .with_next_step("sign in with `mintmark login`, and name that cluster with --context if you have several"),
+            .with_next_step("sign in with `mintmark login`; if you have several clusters, select one with --context"),
         false => failure,
     }
 }
@@ -143,7 +143,8 @@ fn print_created(
 fn shortened_warning(requested: Option<Timestamp>, granted_ms: i64) -> Option<String> {
     let requested = requested.filter(|until| until.unix_millis() > granted_ms)?;
     Some(format!(
-        "the delegation expires with your session at {}, not at {}; sign in again and repeat the command to extend it",
+        "the delegation expires with your session at {}, not at {}; sign in again and rerun the command to \
+         extend it",
         format_unix_millis(granted_ms),
         format_unix_millis(requested.unix_millis()),
     ))

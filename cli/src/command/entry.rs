@@ -301,7 +301,7 @@ async fn update(
             // Send only the given fields, to avoid overwriting concurrent changes to the others.
             let mask = args.fields.mask();
             if mask == types::EntryMask::default() {
-                print_note("nothing to change: name a field, such as --x509-svid-ttl 5m");
+                print_note("nothing to change: specify a field, such as --x509-svid-ttl 5m");
             }
             args.fields.change(&mut entry, context.now());
             (vec![entry], mask)
@@ -385,9 +385,9 @@ pub async fn resolve_entry_id(
         return Err(several_entries(&id_or_spiffe_id, &entries));
     }
     if found.is_empty() && is_spiffe_id {
-        let what = format!("no entry gives {id_or_spiffe_id}");
+        let what = format!("no entry found for {id_or_spiffe_id}");
         return Err(Failure::new("MM-3010", Exit::NotFound, what)
-            .with_next_step("see which there are with `mintmark entry list`"));
+            .with_next_step("list the entries with `mintmark entry list`"));
     }
     resolve_unique_id(&id_or_spiffe_id, &found)
 }
@@ -396,10 +396,10 @@ pub async fn resolve_entry_id(
 fn several_entries(spiffe_id: &str, entries: &[EntryDocument]) -> Failure {
     let described = entries.iter().map(EntryDocument::parent_and_selectors_line);
     let described: Vec<String> = described.collect();
-    let what = format!("{} entries give {spiffe_id}", described.len());
+    let what = format!("{} entries have the SPIFFE ID {spiffe_id}", described.len());
     Failure::new("MM-3210", Exit::Usage, what)
         .with_reason(described.join("\n"))
-        .with_next_step("give the identifier of the one that you mean")
+        .with_next_step("specify the entry ID instead")
 }
 
 async fn get(
@@ -446,17 +446,17 @@ async fn delete(
             .output
             .print_record(&record! { "deleted": deleted => label("deleted") })?;
         if !context.output.is_machine_readable() {
-            print_note("Workloads can use their current SVIDs until these expire.");
+            print_note("Workloads can use their current SVIDs until they expire.");
         }
     }
     let Some(first) = kept.first() else {
         return failure;
     };
-    let what = format!("{} entries that name a node were not deleted", kept.len());
+    let what = format!("{} node alias entries were not deleted", kept.len());
     let refused = Failure::new("MM-3211", Exit::Usage, what)
         .with_reason("without them, no agent would serve the entries under these nodes")
         .with_next_step(format!(
-            "if no entry needs the node, delete its name alone: mintmark entry delete {first}"
+            "if no entry needs the node, delete its alias separately: mintmark entry delete {first}"
         ));
     failure.and(Err(refused))
 }
@@ -505,9 +505,10 @@ impl FieldArgs {
         let missing = needed.iter().filter(|(_, is_given)| !is_given);
         let missing: Vec<&str> = missing.map(|(flag, _)| *flag).collect();
         if !missing.is_empty() {
-            let what = format!("an entry also needs {}", missing.join(", "));
-            return Err(Failure::new("MM-3205", Exit::Usage, what)
-                .with_next_step("see `mintmark entry create --help`, or give a file with --file"));
+            let what = format!("an entry also requires {}", missing.join(", "));
+            return Err(Failure::new("MM-3205", Exit::Usage, what).with_next_step(
+                "see `mintmark entry create --help`, or specify a file with --file",
+            ));
         }
         let mut entry = EntryDocument {
             id: id.unwrap_or_default(),

@@ -34,15 +34,15 @@ pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     let limit = args.limit as usize;
     context.output.print_records(
         found.items.iter().take(limit).map(ExpiringItem::describe),
-        "things that expire",
+        "upcoming expirations",
     )?;
     if found.items.len() > limit || found.items.len() == LIMIT_MAX as usize {
         print_note(&format!(
-            "warning: the list ends after item {limit}; --limit accepts up to {LIMIT_MAX}"
+            "warning: the list is truncated after item {limit}; --limit accepts up to {LIMIT_MAX}"
         ));
     }
     if found.is_partial {
-        print_note("Your role does not show you authorities, grants and API keys.");
+        print_note("Your role does not allow you to view authorities, grants or API keys.");
     }
     Ok(())
 }

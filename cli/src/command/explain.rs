@@ -54,12 +54,12 @@ pub struct ExplainArgs {
 
 fn pid(text: &str) -> Result<i32, String> {
     let pid = text.parse().ok().filter(|pid| *pid > 0);
-    pid.ok_or_else(|| "a process has a number, which `pgrep NAME` prints".to_owned())
+    pid.ok_or_else(|| "expected a process ID, as printed by `pgrep NAME`".to_owned())
 }
 
 fn uid(text: &str) -> Result<u32, String> {
     let uid = text.parse();
-    uid.map_err(|_| "write the number of the user, which `id -u NAME` prints".to_owned())
+    uid.map_err(|_| "expected a numeric user ID, as printed by `id -u NAME`".to_owned())
 }
 
 impl From<ExplainArgs> for ExplainSubject {
@@ -91,7 +91,7 @@ pub async fn run(args: ExplainArgs, context: &Context) -> Result<(), Failure> {
         && matches.any(|found| found.withheld.is_none())
         && context.output.format() == OutputFormat::Table
     {
-        print_note("Whether a certain process gets it: mintmark explain --pid PID");
+        print_note("To check whether a specific process gets it: mintmark explain --pid PID");
     }
     Ok(())
 }

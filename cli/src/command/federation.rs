@@ -145,7 +145,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
     }
     context.output.print_lines(&command)?;
     let until = valid_until.map_or_else(String::new, |end| {
-        format!(" It is valid until {end}, or until you replace the authorities.")
+        format!(" It is valid until {end}, or until you rotate the authorities.")
     });
     print_note(&format!(
         "Send this invitation to the other trust domain, which passes it to `mintmark federation accept {} --invitation \
@@ -165,7 +165,7 @@ async fn find(
         .into_iter();
     let found = domains.find(|domain| domain.trust_domain == trust_domain.as_str());
     let found = found.ok_or_else(|| {
-        let what = format!("there is no federation with {trust_domain}");
+        let what = format!("no federation with {trust_domain} exists");
         Failure::new("MM-3660", Exit::NotFound, what)
     });
     suggest_if_unknown(found, trust_domain, channel).await
@@ -214,7 +214,7 @@ async fn remove(
     let asked = wire::RemoveDomainRequest {
         trust_domain: trust_domain.to_string(),
     };
-    let operation = format!("end the federation with {trust_domain}");
+    let operation = format!("remove the federation with {trust_domain}");
     let answer = send_request(&operation, client.remove_domain(asked)).await;
     let answer = suggest_if_unknown(answer, &trust_domain, channel).await?;
     context.output.print_record(&record! {

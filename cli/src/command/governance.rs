@@ -108,7 +108,7 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
         created_at: now,
     };
     first.validate().map_err(|error| {
-        Failure::new("MM-3600", Exit::Usage, "this cannot be granted").with_cause(&error)
+        Failure::new("MM-3600", Exit::Usage, "invalid admin grant").with_cause(&error)
     })?;
     let mut client = grant::connect_governance(context).await?;
     let asked = wire::EnableRequest {
@@ -116,8 +116,7 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
     };
     let enabled = send_request("enable governance", client.enable(asked)).await?;
     let granted = grant::describe(&parse_grant(enabled.first.as_ref())?, context.now());
-    let next =
-        record! { _: "give others their roles with `mintmark grant create`" => label("next") };
+    let next = record! { _: "grant roles to others with `mintmark grant create`" => label("next") };
     context.output.print_record(&granted.and(next))
 }
 
@@ -136,16 +135,16 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
             // Setting only the page keeps the current rule.
             false => {
                 let asked = client.get_rule(GetRuleRequest {});
-                send_request("read the rule", asked).await?.rule
+                send_request("read the approval rule", asked).await?.rule
             }
         };
         let page = args.page.clone().unwrap_or_default();
         let asked = ChangeRuleRequest { rule, page };
         let call = async |asked| client.change_rule(asked).await;
-        send_with_approval(context, "change the rule", asked, call).await?;
+        send_with_approval(context, "update the approval rule", asked, call).await?;
     }
     let asked = client.get_rule(GetRuleRequest {});
-    let stands = send_request("read the rule", asked).await?;
+    let stands = send_request("read the approval rule", asked).await?;
     let rule = stands.rule.unwrap_or_default();
     let needs = match stands.rule {
         None => "nothing: one admin is enough. Change that with --require or --delay".to_owned(),
@@ -178,12 +177,13 @@ fn missing_approvers(
         return None;
     }
     if !rule.demands_authenticators {
-        let next = "too few people with the role admin or security are signed in to approve anything. They run `mintmark login`";
+        let next = "too few users with the admin or security role are signed in to approve requests. Ask them to \
+             run `mintmark login`";
         return Some(("next", next.to_owned()));
     }
     if needed == possible_approvers {
-        let next = "too few people with the role admin or security are signed in and have an authenticator. They run \
-                    `mintmark login`, then `mintmark authenticator add --name NAME`";
+        let next = "too few users with the admin or security role are signed in and have an authenticator. Ask \
+             them to run `mintmark login`, then `mintmark authenticator add --name NAME`";
         return Some(("next", next.to_owned()));
     }
     // Adding an authenticator also needs approval, so this state cannot be fixed remotely.
@@ -192,9 +192,9 @@ fn missing_approvers(
         false => "",
     };
     let warning = format!(
-        "nothing can be approved now, not even another authenticator: too few people who have one are signed in. \
-         If they have one, they run `mintmark login`. Otherwise run `{CHANGE_RULE} --require {needed}{emergencies}` on a \
-         server: then approvals need no authenticator, and people can add theirs"
+        "no request can be approved, not even to add an authenticator: too few users with an authenticator are \
+         signed in. Ask those who have one to run `mintmark login`. Otherwise run `{CHANGE_RULE} --require \
+         {needed}{emergencies}` on a server, so that approvals need no authenticator and users can add theirs"
     );
     Some(("warning", warning))
 }
@@ -209,7 +209,7 @@ async fn status(consistency: ConsistencyArgs, context: &Context) -> Result<(), F
     let enabled_at = format_optional_unix_millis(status.governed_since_ms);
     let governance = match &enabled_at {
         Some(time) => format!("enabled at {time}"),
-        None => "not enabled: begin with `mintmark governance enable`".to_owned(),
+        None => "not enabled: run `mintmark governance enable` to start".to_owned(),
     };
     context.output.print_record(&record! {
         "enabled": enabled_at.is_some() => label("governance"), text(governance);

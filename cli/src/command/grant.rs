@@ -113,7 +113,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
             let mut client = connect_governance(context).await?;
             let grants = list_grants(&mut client, freshness.consistency).await?;
             let Some(grant) = grants.iter().find(|grant| grant.id == id) else {
-                let what = format!("there is no grant {id}");
+                let what = format!("grant {id} not found");
                 return Err(Failure::new("MM-3602", Exit::NotFound, what));
             };
             context.output.print_record(&describe(grant, context.now()))

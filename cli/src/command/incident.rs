@@ -198,7 +198,7 @@ impl FromStr for DetectionTime {
                 let minutes = hours.saturating_mul(60).saturating_add(minutes);
                 Ok(Self::SecondsAfterMidnight(minutes.saturating_mul(60)))
             }
-            _ => Err("write a time such as 09:40, 2h or 2027-01-31T09:40:00Z".to_owned()),
+            _ => Err("expected a time such as 09:40, 2h or 2027-01-31T09:40:00Z".to_owned()),
         }
     }
 }
@@ -309,11 +309,11 @@ impl OpenArgs {
             kinds.push(NotificationDuty::Gdpr);
         }
         if let (true, Some(other)) = (self.duties.contains(&DutyChoice::None), kinds.first()) {
-            let what = format!("`--duty none` contradicts `--duty {}`", other.name());
+            let what = format!("`--duty none` conflicts with `--duty {}`", other.name());
             return Err(Failure::new("MM-3940", Exit::Usage, what));
         }
         if kinds.contains(&NotificationDuty::Contract) && self.contract.is_none() {
-            let what = "the duty `contract` needs a deadline";
+            let what = "the `contract` duty requires a deadline";
             return Err(Failure::new("MM-3682", Exit::Usage, what)
                 .with_next_step("add one, for example `--contract 24h`"));
         }
@@ -350,7 +350,7 @@ async fn find(client: &mut ComplianceClient<Channel>, number: u64) -> Result<Inc
     let found = send_request("read the incident", asked).await?.incidents;
     let found = found.into_iter().find(|one| one.number == number);
     found.ok_or_else(|| {
-        let what = format!("there is no incident {number}");
+        let what = format!("incident {number} not found");
         Failure::new("MM-3683", Exit::NotFound, what)
     })
 }

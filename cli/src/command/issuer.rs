@@ -146,14 +146,16 @@ impl IssuerDocument {
         };
         let url = self.url.as_deref().or(usual).ok_or_else(|| {
             let what = "the issuer has no URL";
-            Failure::new("MM-3673", Exit::Usage, what)
-                .with_next_step("add --url with the claim `iss` of its tokens; for Kubernetes, `kubectl get --raw /.well-known/openid-configuration` shows it")
+            Failure::new("MM-3673", Exit::Usage, what).with_next_step(
+                "add --url with the `iss` claim of its tokens; for Kubernetes, `kubectl get --raw \
+                     /.well-known/openid-configuration` shows it",
+            )
         })?;
         let is_other = platform == PlatformArg::Other;
         if !is_other && (!self.owner_claims.is_empty() || !self.claims.is_empty()) {
-            let what = "the claims of this platform are known";
+            let what = "this platform has predefined claims";
             return Err(Failure::new("MM-3673", Exit::Usage, what)
-                .with_next_step("leave out --claim and --owner-claim, or use --platform other"));
+                .with_next_step("omit --claim and --owner-claim, or use --platform other"));
         }
         let owner_claims = match (is_other, self.owner_claims.is_empty()) {
             (true, true) => vec![SUBJECT.to_owned()],
@@ -253,7 +255,7 @@ pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failur
             let issuer = put.issuer.unwrap_or_default();
             if !issuer.url.contains("://") {
                 print_note(
-                    "Most issuers begin with https://. Compare the URL with the claim `iss` of a token.",
+                    "Most issuer URLs start with https://. Compare the URL with the `iss` claim of a token.",
                 );
             }
             for warning in issuer_warnings(&issuer) {

@@ -212,7 +212,7 @@ async fn mint(
         Failure::new(
             "MM-3403",
             Exit::Failure,
-            "the server's response has no token",
+            "the server's response contains no token",
         )
     })?;
     let warnings = super::x509::minted_ttl::warn_if_shortened(ttl, svid.expires_at, context).await;

@@ -215,7 +215,8 @@ async fn connect(args: &ConnectArgs, mut client: Client, context: &Context) -> R
     let info = match listed.clusters.iter().find(|info| name_of(info) == name) {
         Some(known) if known.cluster == cluster => known.clone(),
         Some(_) if !args.replace => {
-            let message = format!("Kubernetes cluster {name} is connected with other settings");
+            let message =
+                format!("Kubernetes cluster {name} is already connected with different settings");
             return Err(Failure::new("MM-3850", Exit::Conflict, message).with_next_step(format!(
                 "compare with `mintmark kubernetes show {name}`, then add --replace and every option that should remain"
             )));

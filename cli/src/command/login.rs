@@ -157,7 +157,7 @@ async fn by_browser(
     context: &Context,
 ) -> Result<(wire::Session, Option<RefreshCredentials>, Option<String>), Failure> {
     let asked = client.get_nonce(wire::GetNonceRequest {});
-    let start = send_request("begin to sign in", asked).await?;
+    let start = send_request("start signing in", asked).await?;
     let client_secret = match &args.client_secret_file {
         Some(file) => Some(context.read_text(file)?.trim().to_owned()),
         None => None,
@@ -176,9 +176,9 @@ async fn by_browser(
     })?;
     let name = given.unverified_user_name();
     let id_token = given.id_token.ok_or_else(|| {
-        let what = "the identity provider did not say who you are";
+        let what = "the identity provider did not return your identity";
         Failure::new("MM-3630", Exit::Denied, what).with_reason(
-            "it gave no ID token: this client may not be registered there for OpenID Connect",
+            "it returned no ID token: this client may not be registered for OpenID Connect",
         )
     })?;
     let asked = client.sign_in_by_token(wire::SignInByTokenRequest {
@@ -194,7 +194,9 @@ async fn by_browser(
         client_secret,
     });
     if renewal.is_none() {
-        print_note("The provider gives no refresh token, so you have to sign in again in an hour.");
+        print_note(
+            "The provider did not issue a refresh token, so you must sign in again in an hour.",
+        );
     }
     Ok((session, renewal, name))
 }
@@ -226,7 +228,7 @@ impl OidcClient<'_> {
             if is_refused && fewer != *all && fewer != scopes {
                 let omitted = omitted.join(" and ");
                 print_note(&format!(
-                    "The provider does not allow all scopes. Asking again without {omitted}."
+                    "The provider does not allow all scopes. Retrying without {omitted}."
                 ));
                 scopes = fewer;
                 given = self.consent(&scopes, key, host).await?;
@@ -254,14 +256,14 @@ impl OidcClient<'_> {
             url.push_str(&format!("&prompt={prompt}&max_age=0"));
         }
         let how = if self.opens_browser && browser::open(&url) {
-            "A browser opens. If it does not, go to"
+            "Opening a browser. If it does not open, go to"
         } else {
             "To sign in, go to"
         };
         print_note(&format!("{how}\n\n  {url}\n"));
         let code = tokio::time::timeout(SIGN_IN_TIMEOUT, callback.wait_for_code()).await;
         let code = code.map_err(|_| {
-            let what = "nobody signed in within 10 minutes";
+            let what = "sign-in timed out after 10 minutes";
             Failure::new("MM-3630", Exit::Denied, what)
         })?;
         let code = match code {
@@ -345,13 +347,13 @@ pub async fn whoami(context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let mut client = SignInClient::new(channel);
     let call = client.who_am_i(wire::WhoAmIRequest {});
-    let me = send_request("find out who you are", call).await?;
+    let me = send_request("get your identity", call).await?;
     let no_roles = if me.selectors.is_empty() {
-        "none: an admin can give you one with `mintmark grant create`"
+        "none: an admin can grant you one with `mintmark grant create`"
     } else {
         // An operator has a single session, and only that session has roles.
-        "none. If you signed in again elsewhere, that ended this session: run `mintmark login`. Otherwise an admin can \
-         give you a role with `mintmark grant create`"
+        "none. Signing in elsewhere ends this session: if you did, run `mintmark login`. Otherwise an admin can \
+         grant you a role with `mintmark grant create`"
     };
     context.output.print_record(&record! {
         "caller": me.caller => label("you are");

@@ -29,8 +29,9 @@ fn write(command: &clap::Command, args: &ManArgs, context: &Context) -> Result<(
     }
     let page = Man::new(command.clone());
     let mut text = Vec::new();
-    page.render(&mut text)
-        .map_err(|e| Failure::new("MM-3002", Exit::Failure, "cannot make a page").with_cause(&e))?;
+    page.render(&mut text).map_err(|e| {
+        Failure::new("MM-3002", Exit::Failure, "cannot generate a man page").with_cause(&e)
+    })?;
     let path = args.directory.join(page.get_filename());
     context.write(&path, &String::from_utf8_lossy(&text), MODE_PUBLIC)
 }

@@ -61,17 +61,20 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     let settings = status.settings.unwrap_or_default();
     let issuer = settings.jwt_issuer.clone();
     if issuer.is_empty() {
-        let what = "this cluster's JWT-SVIDs name no issuer, so no service outside can trust them";
+        let what =
+            "this cluster's JWT-SVIDs have no issuer, so external services cannot trust them";
         return Err(Failure::new("MM-3674", Exit::NotFound, what).with_next_step(
-            "choose an address that stays: mintmark cluster settings --jwt-issuer https://id.example.org --jwt-key rs256",
+            "choose a permanent URL: mintmark cluster settings --jwt-issuer https://id.example.org --jwt-key \
+             rs256",
         ));
     }
     let audience = match args.audience.as_deref().or(args.service.default_audience()) {
         Some(audience) => audience.to_owned(),
         None => {
-            let what = "this service has an audience of its own";
-            return Err(Failure::new("MM-3674", Exit::Usage, what)
-                .with_next_step("add --audience with the address of the realm, such as https://sso.example.org/realms/main"));
+            let what = "this service requires its own audience";
+            return Err(Failure::new("MM-3674", Exit::Usage, what).with_next_step(
+                "add --audience with the realm's URL, such as https://sso.example.org/realms/main",
+            ));
         }
     };
     let facts = OidcTrustParams {
@@ -112,8 +115,8 @@ async fn missing_entry_warning(id: &SpiffeId, channel: Channel) -> Option<String
     let listed = EntryClient::new(channel).list_entries(request).await.ok()?;
     listed.into_inner().entries.is_empty().then(|| {
         format!(
-            "found no entry for {id}, and workloads need one to get its tokens: compare the ID with `mintmark entry list`, or run \
-             `mintmark entry create`"
+            "no entry found for {id}, so workloads cannot get its tokens: check the ID with `mintmark entry \
+             list`, or run `mintmark entry create`"
         )
     })
 }
@@ -143,7 +146,7 @@ fn warnings(
     for ((claim, value), limit) in claims.into_iter().zip(service.claim_bytes_max()) {
         if let Some(limit) = limit.filter(|limit| value.len() > *limit) {
             let length = value.len();
-            warnings.push(format!("the {claim} has {length} bytes, but this service accepts at most {limit}: choose a shorter one"));
+            warnings.push(format!("the {claim} is {length} bytes long, but this service accepts at most {limit}: choose a shorter one"));
         }
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ":/._-@+=%~".contains(c);

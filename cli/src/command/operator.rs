@@ -130,7 +130,7 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             let mut client = grant::connect_governance(context).await?;
             let asked = wire::ResumeOperatorRequest { id: id.to_string() };
             let call = async |asked| client.resume_operator(asked).await;
-            let done = send_with_approval(context, "let the operator back in", asked, call).await?;
+            let done = send_with_approval(context, "resume the operator", asked, call).await?;
             print(done.operator.as_ref(), context)
         }
     }
@@ -161,9 +161,7 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
     }
     let mut client = SignInClient::new(context.args.connect_server(&context.host).await?);
     let asked = client.list_names(ListNamesRequest {});
-    let mut names = send_request("list the names of operators", asked)
-        .await?
-        .names;
+    let mut names = send_request("list operator names", asked).await?.names;
     let records = operators.iter().map(|operator| {
         let name = names.remove(&operator.id.to_string()).unwrap_or_default();
         describe(operator, &name, context.now())

@@ -125,7 +125,7 @@ pub fn check_length(text: String, name: &str) -> Result<String, Failure> {
     let problem = match text.len() {
         _ if text.trim().is_empty() => "it is empty".to_owned(),
         length if length > POLICY_BYTES_MAX => {
-            format!("it has {length} bytes; at most {POLICY_BYTES_MAX} are allowed")
+            format!("it is {length} bytes long; the limit is {POLICY_BYTES_MAX}")
         }
         _ => return Ok(text),
     };
@@ -133,7 +133,7 @@ pub fn check_length(text: String, name: &str) -> Result<String, Failure> {
 }
 
 fn unusable(name: &str) -> Failure {
-    let what = format!("{name} cannot be used as a policy");
+    let what = format!("{name} is not a valid policy");
     Failure::new("MM-3710", Exit::Usage, what)
 }
 
@@ -191,7 +191,7 @@ async fn show(context: &Context) -> Result<(), Failure> {
         });
     }
     if policy.text.is_empty() {
-        print_note("there is no policy");
+        print_note("no policy is set");
     }
     context.output.print_raw(&policy.text)
 }
@@ -201,7 +201,7 @@ pub async fn put(text: String, context: &Context) -> Result<wire::Policy, Failur
     let mut client = connect_approvals(context).await?;
     let call = async |asked| client.change_policy(asked).await;
     let asked = wire::ChangePolicyRequest { text };
-    let changed = send_with_approval(context, "change the policy", asked, call).await?;
+    let changed = send_with_approval(context, "update the policy", asked, call).await?;
     Ok(changed.policy.unwrap_or_default())
 }
 
@@ -276,11 +276,11 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
         );
     }
     print_note(&match events.len() {
-        0 => "0 actions were tried: in this time, no action was subject to a policy. A policy never applies to \
-              actions at a server's admin socket, or to withdrawing access"
+        0 => "0 actions were evaluated: no action in this period was subject to a policy. Policies never apply \
+             to actions over a server's admin socket, or to revoking access"
             .to_owned(),
         count => format!(
-            "{count} actions were tried, and the policy objects to {}",
+            "{count} actions were evaluated, and the policy objects to {}",
             objections.len()
         ),
     });
@@ -302,5 +302,5 @@ fn serve(respond: impl FnOnce(String) -> serde_json::Result<Vec<u8>>) -> Result<
 }
 
 fn evaluation_failure(cause: &dyn std::error::Error) -> Failure {
-    Failure::new("MM-3711", Exit::Failure, "the policy cannot be evaluated").with_cause(cause)
+    Failure::new("MM-3711", Exit::Failure, "cannot evaluate the policy").with_cause(cause)
 }

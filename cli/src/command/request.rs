@@ -268,7 +268,7 @@ async fn approve_in_browser(
     };
     let signed = tokio::time::timeout(BROWSER_TIMEOUT, signed).await;
     signed.unwrap_or_else(|_| {
-        let why = "no authenticator of yours signed on the page within 10 minutes";
+        let why = "no authenticator signed the approval within 10 minutes";
         Err(Failure::new("MM-3702", Exit::Usage, "nothing was approved").with_reason(why))
     })
 }
@@ -280,7 +280,9 @@ fn statement<'a>(
 ) -> Result<ActionStatement<'a>, Failure> {
     let id = request.id.parse::<RequestId>();
     let id = id.map_err(|error| {
-        invalid_response_error(format!("the server's response has no request: {error}"))
+        invalid_response_error(format!(
+            "the server's response contains no request: {error}"
+        ))
     })?;
     Ok(ActionStatement {
         trust_domain: &cluster.trust_domain,
@@ -337,7 +339,7 @@ async fn send_approval(
 ) -> Result<ActionRequest, Failure> {
     let identity = signed_in_identity(context)?;
     let unusable = |cause: &dyn std::error::Error| {
-        let what = "the key of this sign-in cannot sign";
+        let what = "cannot sign with this session's key";
         Failure::new("MM-3631", Exit::Denied, what)
             .with_cause(cause)
             .with_next_step("mintmark login")
@@ -370,7 +372,7 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
         return show(&ended, context);
     }
     let what = format!(
-        "you did not get the role: the request is {}",
+        "the role was not granted: the request is {}",
         state_name(&ended)
     );
     Err(Failure::new("MM-3703", Exit::Denied, what))

@@ -246,7 +246,7 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
                 owner: about.owner,
                 rotate_every_seconds: about.rotate_every.map(|period| period.0.into()),
             };
-            let made = send_request("change the secret", client.update_secret(asked)).await?;
+            let made = send_request("update the secret", client.update_secret(asked)).await?;
             print(made.secret, context)
         }
         SecretCommand::Get { name, value: true } => read_value(&mut client, name, context).await,
@@ -302,7 +302,7 @@ async fn show(
     let mut secrets = list(client).await?.into_iter();
     let found = secrets.find(|one| one.name == name.as_str());
     let found = found.ok_or_else(|| {
-        let status = tonic::Status::not_found(format!("there is no secret {name}"));
+        let status = tonic::Status::not_found(format!("secret {name} not found"));
         Failure::from_status("show the secret", &status)
             .with_next_step("list the secrets with `mintmark secret list`")
     })?;

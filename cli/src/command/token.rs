@@ -177,7 +177,7 @@ fn is_of_dev_agent(path: &std::path::Path, context: &Context) -> bool {
 /// An older server ignores the flag. Its token would admit a voter, so it is discarded.
 fn non_voters_unsupported() -> Failure {
     let why = format!(
-        "{}: this server runs a release without non-voting servers",
+        "{}: this server's release does not support non-voting servers",
         mintmark_proto::code::FORMAT
     );
     Failure::from_status(

@@ -116,7 +116,11 @@ fn parse_file(text: &str) -> Result<Vec<wire::TpmEnrolment>, String> {
             [] => continue,
             [hash] => (hash, ""),
             [hash, name] => (hash, name),
-            _ => return Err(format!("line {number} has more than a hash and a name")),
+            _ => {
+                return Err(format!(
+                    "line {number} has extra text after the hash and name"
+                ));
+            }
         };
         let ek_sha256 = parse_hash(hash).map_err(|reason| format!("line {number}: {reason}"))?;
         // Two machines with one key are clones of a virtual TPM, and would keep replacing each other's agent.
@@ -127,7 +131,7 @@ fn parse_file(text: &str) -> Result<Vec<wire::TpmEnrolment>, String> {
         enrolments.push(wire::TpmEnrolment { ek_sha256, name });
     }
     match enrolments.is_empty() {
-        true => Err("the file contains no hash".to_owned()),
+        true => Err("the file contains no hashes".to_owned()),
         false => Ok(enrolments),
     }
 }
@@ -252,7 +256,7 @@ mod tests {
         for (text, expected) in [
             (format!("{hash}\ndb-1 {hash}"), "line 2: \"db-1\""),
             (format!("{hash}aa"), "line 1: "),
-            (format!("{hash} db 1"), "line 1 has more"),
+            (format!("{hash} db 1"), "line 1 has extra"),
             (format!("{hash} a\n\n{hash} b"), "lines 1 and 3"),
             ("# nothing".to_owned(), "no hash"),
         ] {

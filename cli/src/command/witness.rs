@@ -65,8 +65,8 @@ pub async fn run(command: WitnessCommand, context: &Context) -> Result<(), Failu
     })?;
     if !context.output.is_machine_readable() {
         print_note(
-            "Give the policy line to the operators of the logs. The URL in it has to be the one at which their servers \
-             reach this witness.",
+            "Send the policy line to the log operators. Its URL must be the one that their servers use to reach \
+             this witness.",
         );
     }
     witness.run().await

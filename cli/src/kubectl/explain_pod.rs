@@ -169,7 +169,7 @@ fn explain_certificate_file(
     }
     let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
     Some(format!(
-        "{written}. If it is missing, the pod's events say why: `kubectl -n {namespace} describe pod {name}`"
+        "{written}. If it is missing, check the pod's events: `kubectl -n {namespace} describe pod {name}`"
     ))
 }
 
@@ -178,7 +178,7 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
     let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
     if pod.spec.node_name.is_empty() {
         return Some(format!(
-            "the pod is on no node yet: `kubectl -n {namespace} describe pod {name}` says why"
+            "the pod is not scheduled on a node yet: see `kubectl -n {namespace} describe pod {name}`"
         ));
     }
     // Such a pod needs neither an agent nor a socket.
@@ -187,14 +187,14 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
     }
     let node = &pod.spec.node_name;
     let Some(agent) = agent else {
-        return Some(format!("no agent runs on the pod's node {node}"));
+        return Some(format!("no agent is running on the pod's node {node}"));
     };
     if !agent.is_ready {
         let DaemonPod {
             namespace, name, ..
         } = agent;
         return Some(format!(
-            "the agent on the pod's node is not ready: `kubectl -n {namespace} logs {name}` says why"
+            "the agent on the pod's node is not ready: see `kubectl -n {namespace} logs {name}`"
         ));
     }
     let has_socket = |volume: &&Volume| gives_socket(volume, agent.csi_driver.as_deref());
@@ -212,7 +212,7 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
     }
     // For example, the CSI driver may have rejected a volume.
     (pod.status.phase == "Pending").then(|| {
-        format!("the pod has not started: `kubectl -n {namespace} describe pod {name}` says why")
+        format!("the pod has not started: see `kubectl -n {namespace} describe pod {name}`")
     })
 }
 
@@ -299,7 +299,7 @@ mod tests {
                 good.clone(),
                 "Running",
                 None,
-                "no agent runs on the pod's node node",
+                "no agent is running on the pod's node node",
             ),
             (good.clone(), "Running", Some(starting), "logs ca-agent-x"),
             (

@@ -76,7 +76,7 @@ impl ClusterInstallation {
         let listed = kubectl.get(&arguments).await;
         let listed = listed.map_err(|failure| match namespace {
             None if failure.reason().contains("Forbidden") => {
-                failure.with_next_step("name the namespace of Mintmark: --installed-in NAMESPACE")
+                failure.with_next_step("specify Mintmark's namespace: --installed-in NAMESPACE")
             }
             _ => failure,
         })?;
@@ -92,7 +92,7 @@ impl ClusterInstallation {
             .collect();
         let mut servers = pods.iter().filter(|pod| pod.kind == DaemonKind::Server);
         let Some(first) = servers.next() else {
-            return Err(failed("no server of Mintmark runs in this cluster"));
+            return Err(failed("no Mintmark server is running in this cluster"));
         };
         if let Some(other) = servers.clone().find(|pod| pod.namespace != first.namespace) {
             let next = format!(

@@ -274,10 +274,7 @@ fn one_invalid_file_stops_everything() {
             "issuers: [{name: github}]",
             "already declared in config/a.yaml",
         ),
-        (
-            "issuers: [{name: gitlab, keys: none}]",
-            "keys cannot be used",
-        ),
+        ("issuers: [{name: gitlab, keys: none}]", "invalid keys"),
         (
             "federations: [{trust_domain: partner.test}]",
             "needs a `url`",
@@ -286,10 +283,13 @@ fn one_invalid_file_stops_everything() {
             "grants: [{who: ['a:b'], role: auditor, until: 8h}]",
             "need a date",
         ),
-        ("secrets: [{name: db, allow: []}]", "there is no secret db"),
+        (
+            "secrets: [{name: db, allow: []}]",
+            "secret db does not exist",
+        ),
         (
             "secrets: [{name: db, value: hunter2}]",
-            "there is no `value`",
+            "unknown field `value`",
         ),
         ("policy: package other", "`other`"),
         ("policy_file: ../api.key", "no `package` line"),
@@ -502,7 +502,7 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
             2,
             "",
             &[
-                "will live",
+                "will be valid for",
                 "did you mean partner.test?",
                 "any user",
                 "no agent serves",

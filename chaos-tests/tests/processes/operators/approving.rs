@@ -126,7 +126,7 @@ fn revoke_own_authority(
     let output = waiting.wait_with_output().unwrap();
     let told = String::from_utf8_lossy(&output.stdout);
     assert_eq!(code(&output), 0, "{left:?}");
-    for part in ["revoked", "your own sign-in", "mintmark login"] {
+    for part in ["revoked", "your session's SVID", "mintmark login"] {
         assert!(told.contains(part), "{part}: {told}");
     }
 }

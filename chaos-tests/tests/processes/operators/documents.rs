@@ -34,7 +34,7 @@ const HERE: &str = "<<'END'";
 /// Another tool that the text mentions inline.
 const OTHERS: &str = "openssl ";
 /// The last line of a cluster's screen.
-const READY: &str = "Ctrl-C ends it.";
+const READY: &str = "Press Ctrl-C to stop.";
 
 fn document(name: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -246,7 +246,7 @@ fn the_quickstart_does_what_it_says() {
     assert!(of("openssl verify").contains("OK"));
     assert!(of("mintmark jwt validate").contains("spiffe://demo.test/"));
     assert!(of("mintmark explain --spiffe-id").contains("sleeper"));
-    assert!(of("mintmark audit verify").contains("each at its place"));
+    assert!(of("mintmark audit verify").contains("all in order"));
     assert!(of("mintmark dev --exec").contains("verified"));
 }
 

@@ -122,7 +122,7 @@ fn kubectl_reaches_the_daemons_of_an_installation() {
     cluster.put("pod.json", &pod);
     let explained = String::from_utf8(explain(&["-o", "json"]).stdout).unwrap();
     assert!(
-        explained.contains("no agent runs on the pod's node other"),
+        explained.contains("no agent is running on the pod's node other"),
         "{explained}"
     );
 

@@ -187,7 +187,7 @@ fn a_port_in_use_and_a_second_server_on_the_same_data_are_refused() {
         .unwrap();
     let said = complaint(&output);
     assert!(output.status.success(), "{said}");
-    let moves = format!("another program uses {address}, so server-1 moves to");
+    let moves = format!("{address} is already in use, so server-1 moves to");
     assert!(said.contains(&moves), "{said}");
     let endpoints = String::from_utf8_lossy(&output.stdout);
     assert!(!endpoints.contains(address), "{endpoints}");

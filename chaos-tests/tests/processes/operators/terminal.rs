@@ -77,7 +77,7 @@ fn ctrl_c_is_the_commands_alone_and_a_cluster_stays_as_long_as_it() {
 #[test]
 fn a_terminal_that_closes_ends_its_cluster_and_leaves_no_key_behind() {
     let mut terminal = Terminal::run("");
-    terminal.shows("Ctrl-C ends it.");
+    terminal.shows("Press Ctrl-C to stop.");
     terminal.script.kill().unwrap();
     terminal.script.wait().unwrap();
     terminal.leaves_nothing();

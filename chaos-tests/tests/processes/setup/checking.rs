@@ -124,7 +124,7 @@ fn a_critical_finding_fails_the_check_until_its_fix_is_followed() {
         "MM-3910",
         "kek.services.bao.token_file",
         "does not exist",
-        "on one line",
+        "as a single line",
     ] {
         assert!(
             complaint(&checked).contains(text),
@@ -181,7 +181,7 @@ fn agent_init_reports_flags_that_an_existing_file_overrides() {
         6,
         &["MM-3514", "attestation.tpm.device", "/nonexistent/b"],
     );
-    assert!(complaint(&init(&first.replace(":1", ":2"))).contains("--server is not used"));
+    assert!(complaint(&init(&first.replace(":1", ":2"))).contains("--server is ignored"));
     std::fs::remove_file(folder.path().join("agent.toml")).unwrap();
     assert_eq!(code(&init(&corrected)), 0);
 }

@@ -82,7 +82,7 @@ fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
     let selectors = selector_texts(&entry.selectors).into_iter();
     let impossible = selectors.filter_map(|text| {
         Some(format!(
-            "no process has `{text}`: {}",
+            "no process can match `{text}`: {}",
             describe_problem(&text)?
         ))
     });
@@ -103,7 +103,7 @@ impl MatchingEntry {
     fn verdict(&self, all: usize, is_without_process: bool) -> String {
         let id = &self.spiffe_id;
         if let Some(why) = &self.withheld {
-            return format!("{id} is given to nobody: {why}");
+            return format!("{id} is not issued to any workload: {why}");
         }
         if !self.problem.is_empty() {
             return format!("{id} matches, but has no SVID: {}", self.problem);
@@ -134,7 +134,7 @@ impl NearMatchEntry {
     fn line(&self) -> String {
         let missing = to_one_line(&self.missing.join(", "));
         format!(
-            "{} (entry {}) misses {missing}",
+            "{} (entry {}) is missing {missing}",
             self.spiffe_id, self.entry_id
         )
     }
@@ -174,7 +174,7 @@ impl RegisteredEntry {
         let missing = if self.missing.is_empty() {
             String::new()
         } else {
-            format!(", misses {}", to_one_line(&self.missing.join(", ")))
+            format!(", missing {}", to_one_line(&self.missing.join(", ")))
         };
         let agents = if self.agents.is_empty() {
             "no attested node".to_owned()
@@ -182,7 +182,7 @@ impl RegisteredEntry {
             self.agents.join(", ")
         };
         format!(
-            "{} (entry {}) below {}{missing}\n  served by {agents}",
+            "{} (entry {}) with parent {}{missing}\n  served by {agents}",
             self.spiffe_id, self.entry_id, self.parent_id
         )
     }
@@ -271,7 +271,7 @@ impl Explanation {
         match self.registered.iter().find(|r| r.missing.is_empty()) {
             Some(elsewhere) if elsewhere.agents.is_empty() => {
                 return format!(
-                    "{} is registered, but no attested node may serve it: see its parent",
+                    "{} is registered, but no attested node is authorized to serve it: check its parent ID",
                     elsewhere.spiffe_id
                 );
             }
@@ -282,7 +282,7 @@ impl Explanation {
         }
         let near = self.near.first().map(|near| {
             let missing = to_one_line(&near.missing.join(", "));
-            format!("{} misses {missing}", near.spiffe_id)
+            format!("{} is missing {missing}", near.spiffe_id)
         });
         match (near, self.server_asked) {
             (Some(near), true) => format!("nothing matches; {near}"),
@@ -291,7 +291,7 @@ impl Explanation {
             }
             (near, false) => {
                 let near = near.map_or_else(String::new, |near| format!("; {near}"));
-                format!("nothing matches on this node, and no server could be asked{near}")
+                format!("no entry matches on this node, and no server is reachable{near}")
             }
         }
     }
@@ -307,7 +307,7 @@ impl Explanation {
         }
         if let Some(unserved) = matching().next() {
             let (id, parent) = (&unserved.spiffe_id, &unserved.parent_id);
-            return format!("{id} matches, but no attested node has its parent {parent}");
+            return format!("{id} matches, but no attested node matches its parent {parent}");
         }
         match self.registered.first() {
             Some(near) => {
@@ -335,7 +335,7 @@ impl Explanation {
                 "agent",
                 match self.agent_connected || self.agent.is_empty() {
                     true => String::new(),
-                    false => "cut off from every server".to_owned(),
+                    false => "disconnected from all servers".to_owned(),
                 },
             ),
             ("selectors", self.usual_selectors()),
@@ -366,7 +366,7 @@ impl Explanation {
             let link = if self.agent_connected {
                 "connected"
             } else {
-                "cut off from every server"
+                "disconnected from all servers"
             };
             let since = self.last_update.as_deref().unwrap_or("never");
             fields.push((
@@ -397,7 +397,7 @@ impl Explanation {
                         None => format!("no SVID: {}", m.problem),
                     };
                     format!(
-                        "{} (entry {}, here since {})\n  {svid}",
+                        "{} (entry {}, on this node since {})\n  {svid}",
                         m.spiffe_id, m.entry_id, m.since
                     )
                 }),

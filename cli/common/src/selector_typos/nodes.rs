@@ -65,7 +65,7 @@ pub(super) fn describe_problem(text: &str) -> Option<String> {
             let near = closest_word(name, names).filter(|near| !near.contains(':'))?;
             Some(format!("did you mean {kind}:{near}:{value}?"))
         });
-        let all = || format!("the selectors of kind {kind} are {}", names.join(", "));
+        let all = || format!("valid {kind} selectors are {}", names.join(", "));
         return Some(near.unwrap_or_else(all));
     };
     problem_of_value(kind, name, value)
@@ -76,15 +76,15 @@ fn problem_of_value(kind: &str, name: &str, value: &str) -> Option<String> {
     let is_role = value.starts_with("arn:") && value.contains(":role/");
     let lower = value.to_lowercase();
     match (kind, name) {
-        (_, "account_id") if !is_account => Some("an account ID has 12 digits".to_owned()),
+        (_, "account_id") if !is_account => Some("an account ID must have 12 digits".to_owned()),
         (_, "iamrole") if !is_role => {
-            Some("write the role's ARN, such as arn:aws:iam::123456789012:role/web".to_owned())
+            Some("use the role's ARN, such as arn:aws:iam::123456789012:role/web".to_owned())
         }
         ("aws_iid", "tag") | (_, "label" | "metadata" | "vm-tag") if !value.contains(':') => Some(
-            format!("write a colon before the value: {kind}:{name}:KEY:VALUE"),
+            format!("add a colon before the value: {kind}:{name}:KEY:VALUE"),
         ),
         (_, "sa") if !value.contains('@') => {
-            Some("write the service account's email address".to_owned())
+            Some("use the service account's email address".to_owned())
         }
         (_, "resource-group" | "subscription-id") if value != lower => {
             Some(format!("did you mean {kind}:{name}:{lower}?"))

@@ -35,9 +35,10 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         let what = format!("cannot write {}", file.display());
         let failure = Failure::new("MM-3416", Exit::Failure, what).with_cause(error);
         if error.kind() == io::ErrorKind::AlreadyExists {
-            return failure.with_next_step("choose another name: it may be an older backup");
+            return failure
+                .with_next_step("choose another name: the existing file may be an older backup");
         }
-        failure.with_next_step("check the directory's permissions and space")
+        failure.with_next_step("check the directory's permissions and free space")
     };
     let disk = context.host.disk.clone();
     let mut new = NewBackupFile::create(disk, file).map_err(|error| unwritable(&error))?;
@@ -48,11 +49,11 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         recipients: recipients.to_vec(),
     };
     let call = async |asked| client.create_backup(asked).await;
-    let mut pieces = send_with_approval(context, "make a backup", asked, call).await?;
+    let mut pieces = send_with_approval(context, "create a backup", asked, call).await?;
     let (bar, mut bytes) = (progress(), 0_u64);
     loop {
         let piece = pieces.message().await;
-        let piece = piece.map_err(|status| Failure::from_status("make a backup", &status))?;
+        let piece = piece.map_err(|status| Failure::from_status("create a backup", &status))?;
         let Some(piece) = piece else { break };
         bytes = bytes.saturating_add(piece.data.len() as u64);
         bar.set_length(piece.total);
@@ -68,7 +69,7 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         "file": file.to_string() => label("written");
         "bytes": bytes => label("bytes");
         "trust_domain_key_pin": pin;
-        _: format!("check it: `mintmark backup verify {file} --identity KEY_FILE --pin {pin}`") => label("next");
+        _: format!("verify it: `mintmark backup verify {file} --identity KEY_FILE --pin {pin}`") => label("next");
     })
 }
 

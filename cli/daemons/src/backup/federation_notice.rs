@@ -20,7 +20,8 @@ pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Op
     });
     let outlook = match has_usable_authority && !is_superseded {
         true => {
-            "They keep working, unless the cluster replaced its authorities or was restored after the backup. If their fetches fail"
+            "They keep working, unless the cluster rotated its authorities or was restored after the backup. If \
+             they fail to fetch the bundle"
         }
         false => {
             "The backup's authorities have expired or were replaced, so partners are cut off unless they trust a \

@@ -42,10 +42,11 @@ pub fn keygen(
     };
     context.write(file, &text, MODE_SECRET)?;
     print_note(
-        "keep this file away from the servers: together with a backup, it exposes every key of the cluster",
+        "do not store this file on the servers: together with a backup, it exposes all of the cluster's keys",
     );
     print_note(
-        "keep it with the `join pin` that `mintmark cluster status` shows: `--pin` then proves that a backup is of your cluster",
+        "store it with the `join pin` from `mintmark cluster status`: `--pin` then proves that a backup belongs \
+         to your cluster",
     );
     let key = record! { "recipient": recipient => label("recipient") };
     context.output.print_record(&key)

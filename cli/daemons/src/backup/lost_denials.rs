@@ -115,7 +115,7 @@ impl LostDenialsArgs {
             return Err(error);
         }
         print_note(&format!(
-            "{}. Without --dry-run, this command is refused ({}): do not delete any data yet",
+            "{}. Without --dry-run, this command fails ({}): do not delete any data yet",
             error.message(),
             error.code()
         ));
@@ -210,7 +210,7 @@ impl LostDenialsArgs {
         rows.extend(groups(&skipped.unwrap_or_default(), "no"));
         context
             .output
-            .print_records(rows.iter().map(DenialGroup::describe), "denials after that")?;
+            .print_records(rows.iter().map(DenialGroup::describe), "later denials")?;
         for step in manual_steps(manual) {
             print_note(&format!("by hand, after the restore: {step}"));
         }
@@ -223,14 +223,15 @@ impl LostDenialsArgs {
         context: &Context,
     ) -> Result<(), Failure> {
         print_note(
-            "without a copy of the audit log, later bans, evictions, deletions and revocations would be forgotten",
+            "without a copy of the audit log, later bans, evictions, deletions and revocations would be lost",
         );
         let keeps_keys = self.skip.contains(&DenialKind::ApiKeys);
         let mut rows = Vec::new();
         if api_key_count > 0 {
             if !keeps_keys {
                 print_note(&format!(
-                    "all API keys ({api_key_count}) would be revoked, because it is unknown which ones were. To keep them, add `--skip keys`"
+                    "all API keys ({api_key_count}) would be revoked, because later revocations are unknown. To \
+                     keep them, add `--skip keys`"
                 ));
             }
             rows.push(DenialGroup {
@@ -259,7 +260,7 @@ impl LostDenialsArgs {
         let now = context.now();
         let Some(period) = lost_period else {
             print_note(&format!(
-                "bans, evictions, deletions and revocations between {known_until} and {now} are forgotten"
+                "bans, evictions, deletions and revocations between {known_until} and {now} are lost"
             ));
             if api_key_ids.is_empty() || self.skip.contains(&DenialKind::ApiKeys) {
                 return Ok(Vec::new());
@@ -283,7 +284,8 @@ impl LostDenialsArgs {
         if !counts.is_empty() {
             let counts = counts.join(", ");
             print_note(&format!(
-                "applied again from the copy ({counts}); --dry-run shows them first, --skip leaves some out"
+                "reapplied from the audit log copy ({counts}); use --dry-run to preview them, or --skip to \
+                 exclude some"
             ));
         }
         Ok(denials)
@@ -293,7 +295,7 @@ impl LostDenialsArgs {
 fn note_end_of_copy(period: &LostPeriod) {
     if let Some(until) = period.until {
         print_note(&format!(
-            "the copy of the audit log ends at {until}: denials after that are forgotten"
+            "the copy of the audit log ends at {until}: later denials are lost"
         ));
     }
 }
@@ -308,21 +310,23 @@ impl From<LogCopyError> for ComparisonFailure {
 }
 
 fn log_copy_failure(error: LogCopyError) -> Failure {
-    let what = "the copy of the audit log does not show what happened since";
+    let what = "cannot determine the later changes from the copy of the audit log";
     let failure = Failure::new("MM-3553", Exit::Usage, what).with_cause(&error);
     match error {
             LogCopyError::LogMismatch { .. } => {
-                let what = "the backup and the copy of the audit log are of two clusters";
+                let what = "the backup and the copy of the audit log belong to different clusters";
                 Failure::new("MM-3635", Exit::Unhealthy, what)
                     .with_cause(&error)
-                    .with_next_step("compare the pin that `mintmark backup verify` shows with that of your cluster; if the backup is yours, name the right copy")
+                    .with_next_step("compare the pin from `mintmark backup verify` with your cluster's pin; if the \
+                         backup is yours, specify the correct copy")
             }
             LogCopyError::ErasedLeaf { .. } => failure.with_next_step(
-                "name an older copy that still has the text of this leaf, or leave out its kind with --skip",
+                "specify an older copy that still contains this event, or exclude its kind with --skip",
             ),
             LogCopyError::RedactedLeaf { .. } => failure.with_next_step(
-                "name a copy that shows SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o json`, or leave out its kind with --skip",
+                "specify a copy that includes SPIFFE IDs, such as the output of `mintmark audit tail --from 0 -o \
+                 json`, or exclude its kind with --skip",
             ),
-            _ => failure.with_next_step("name a later copy, or accept the loss with --accept-lost-denials"),
+            _ => failure.with_next_step("specify a more recent copy, or accept the loss with --accept-lost-denials"),
         }
 }

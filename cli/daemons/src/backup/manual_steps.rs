@@ -42,15 +42,15 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
     match (action, remedy) {
         ("entry.update", Withdrawn) => format!(
             "entries that were moved or changed after the copy are deleted: {named}. Recreate them with \
-             `mintmark entry apply`, and give them their secrets with `mintmark secret allow`"
+             `mintmark entry apply`, and restore their access to secrets with `mintmark secret allow`"
         ),
         ("entry.update", Narrowed) => format!(
             "entries that were changed after the copy allow only what both versions allow: {named}. Apply your files \
              with `mintmark entry apply`"
         ),
         ("entry.update", Unspecified) => format!(
-            "entries that were changed after the copy have their old version again: {named}. Apply your files with \
-             `mintmark entry apply`"
+            "entries that were changed after the copy are reverted to their old version: {named}. Apply your \
+             files with `mintmark entry apply`"
         ),
         ("agent.ban", _) => format!(
             "banned after the copy, but able to attest again: {named}. When `mintmark agent list` shows one, run \
@@ -61,15 +61,15 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
              should stay banned: an eviction lifts a ban"
         ),
         ("operator.suspend" | "operator.withhold", Withdrawn) => format!(
-            "sign-in is turned off, because users whom the copy does not know were suspended or locked out: {named}. \
+            "sign-in is disabled, because users who are not in the copy were suspended or locked out: {named}. \
              Remove them from their groups at the identity provider, then run {TURN_SIGN_IN_ON}"
         ),
         ("operator.suspend" | "operator.withhold", _) => format!(
-            "suspended or locked out after the copy: {named}. They can sign in again while sign-in is on. End their \
-             grants, or run `mintmark operator suspend` when they do"
+            "suspended or locked out after the copy: {named}. They can sign in again while sign-in is enabled. \
+             Delete their grants, or run `mintmark operator suspend` when they sign in"
         ),
         ("settings.change", Withdrawn) => format!(
-            "sign-in is turned off, because the identity provider may have been changed after the copy. Check \
+            "sign-in is disabled, because the identity provider may have been changed after the copy. Check \
              `mintmark cluster settings`, then run {TURN_SIGN_IN_ON}"
         ),
         ("settings.change", _) => {
@@ -87,13 +87,13 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
              until you set it again on a server with `mintmark policy set`".to_owned(),
         ("policy.change", _) => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
         ("federation.update" | "federation.refresh", Withdrawn) => format!(
-            "the federation with {named} is ended, because its bundle or endpoint changed after the copy. Ask the \
-             partner to run `mintmark federation invite`, and accept the invitation"
+            "the federation with {named} is removed, because its bundle or endpoint changed after the copy. Ask \
+             the partner to run `mintmark federation invite`, and accept the invitation"
         ),
         ("federation.update" | "federation.refresh", Narrowed) => format!(
-            "the bundle of {named} changed after the copy, and only authorities that it still had are trusted until \
-             the next fetch. If `mintmark federation list` shows a failure or no endpoint, ask the partner for a new \
-             invitation or bundle"
+            "the bundle of {named} changed after the copy, so only the authorities that remained in it are \
+             trusted until the next fetch. If `mintmark federation list` shows a failure or no endpoint, ask the \
+             partner for a new invitation or bundle"
         ),
         ("server.remove", _) => format!(
             "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
@@ -102,14 +102,14 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
             "changed after the copy, and removed until you add them again with `mintmark issuer add`: {named}"
         ),
         ("secret.rotate", Withdrawn) => format!(
-            "given a new value after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
+            "rotated after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
         ),
         ("server.compromise" | "trust-domain-key.prepare", _) => {
             "the trust-domain key was replaced after the copy, and an attacker may have the restored one: follow \
              docs/runbooks/compromise.md"
                 .to_owned()
         }
-        _ => format!("{action} could not be repeated for {named}; do it again on a server"),
+        _ => format!("failed to reapply {action} for {named}; repeat it on a server"),
     }
 }
 
@@ -128,13 +128,13 @@ mod tests {
             ("policy.change", Unspecified, "`mintmark policy show`"),
             ("policy.change", Withdrawn, "`mintmark policy set`"),
             ("issuer.update", Withdrawn, "`mintmark issuer add`: it"),
-            ("issuer.update", Unspecified, "could not be repeated"),
+            ("issuer.update", Unspecified, "failed to reapply"),
             ("secret.rotate", Withdrawn, "`mintmark secret put`: it"),
             ("entry.update", Withdrawn, "are deleted: it"),
-            ("federation.refresh", Withdrawn, "with it is ended"),
+            ("federation.refresh", Withdrawn, "with it is removed"),
             ("operator.withhold", Unspecified, "operator suspend`"),
-            ("operator.suspend", Withdrawn, "sign-in is turned off"),
-            ("grant.end", Unspecified, "could not be repeated for it"),
+            ("operator.suspend", Withdrawn, "sign-in is disabled"),
+            ("grant.end", Unspecified, "reapply grant.end for it"),
         ];
         for (action, remedy, advice) in cases {
             let denial = LostDenial {

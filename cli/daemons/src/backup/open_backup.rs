@@ -85,19 +85,17 @@ impl EncryptedBackup<'_> {
         }
         let what = format!("{} is not a file", self.file.display());
         Err(Failure::new("MM-3003", Exit::Usage, what)
-            .with_reason(
-                "a restore reads the backup twice: first to verify all of it, then to use it",
-            )
-            .with_next_step("save the backup as a file, and name that"))
+            .with_reason("a restore reads the backup twice: first to verify it, then to restore it")
+            .with_next_step("save the backup to a file, and pass its path"))
     }
 
     /// Reads and verifies the entire backup.
     pub async fn verify(&self) -> Result<ExaminedBackup, Failure> {
         let failed = |error: &BackupContentError| {
-            let what = format!("{} cannot be used as a backup", self.file.display());
+            let what = format!("cannot use {} as a backup", self.file.display());
             Failure::new("MM-3552", Exit::Unhealthy, what)
                 .with_cause(error)
-                .with_next_step("use another copy of the file, or the key that belongs to it")
+                .with_next_step("use another copy of the file, or the matching key")
         };
         // Open through the context so that errors name the file.
         let input = self.context.open(&self.file)?;
@@ -121,6 +119,6 @@ pub async fn verify(args: BackupFileArgs, context: &Context) -> Result<(), Failu
         "agents": state.agent_records().len() => label("agents");
         "audit_size": head.audit_size => label("audit log"), text(format!("{} leaves", head.audit_size));
         "trust_domain_key_pin": hex::encode(verified.pin) => label("sealed by");
-        _: "the whole file is readable and matches its seal" => label("verified");
+        _: "the entire file is readable and matches its seal" => label("verified");
     })
 }

@@ -45,12 +45,10 @@ impl PassphraseFileArgs {
             None => ask(&format!("passphrase of {}", key_path.display()))?,
         };
         decrypt(content, &passphrase).map_err(|error| {
-            let what = format!("{} cannot be opened", key_path.display());
+            let what = format!("cannot decrypt {}", key_path.display());
             Failure::new("MM-3636", Exit::Usage, what)
                 .with_cause(&error)
-                .with_next_step(
-                    "repeat the command with the passphrase that the key was protected with",
-                )
+                .with_next_step("rerun the command with the passphrase that protects the key")
         })
     }
 }
@@ -78,7 +76,7 @@ fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
     let line = text.lines().next().unwrap_or_default();
     if line.is_empty() {
         return Err(unusable(&format!(
-            "{} begins with an empty line",
+            "{} starts with an empty line",
             file.display()
         )));
     }
@@ -86,21 +84,21 @@ fn read(file: &Path, context: &Context) -> Result<Zeroizing<String>, Failure> {
 }
 
 fn unusable(why: &str) -> Failure {
-    Failure::new("MM-3636", Exit::Usage, "there is no passphrase")
+    Failure::new("MM-3636", Exit::Usage, "no passphrase was provided")
         .with_reason(why)
-        .with_next_step("type it at a terminal, or name a file that has it in the first line with --passphrase-file")
+        .with_next_step("enter it at a terminal, or use --passphrase-file with a file that has it on the first line")
 }
 
 /// Prompts on the terminal.
 fn ask(what: &str) -> Result<Zeroizing<String>, Failure> {
     if !io::stdin().is_terminal() {
         return Err(unusable(
-            "the key needs one, and standard input is not a terminal",
+            "the key requires a passphrase, and standard input is not a terminal",
         ));
     }
     let line = prompt_hidden(what, LENGTH_MAX).map_err(|error| unusable(&error.to_string()))?;
     match line.is_empty() {
-        true => Err(unusable("nothing was typed")),
+        true => Err(unusable("the input is empty")),
         false => Ok(line),
     }
 }

@@ -63,7 +63,8 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
     let taken_epoch = period.as_ref().map_or(0, |period| period.last_epoch);
     if taken_epoch != 0 {
         print_note(
-            "the cluster was restored before, after this backup was made. The `by hand` lines of that restore still apply",
+            "the cluster has already been restored since this backup was created. The `by hand` steps from that \
+             restore still apply",
         );
     }
     // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
@@ -107,26 +108,27 @@ fn check_origin(
     if let Some(join) = &config.join
         && join.pin != verified.pin
     {
-        let what = "the backup is not of the cluster that the configuration names";
+        let what = "the backup does not belong to the configured cluster";
         let known = hex::encode(join.pin);
         return Err(Failure::new("MM-3635", Exit::Unhealthy, what)
-            .with_reason(format!("the key with the pin {pin} sealed it, and `join.pin` is {known}"))
+            .with_reason(format!("it was sealed by the key with pin {pin}, but `join.pin` is {known}"))
             .with_next_step(format!(
-                "restore a backup of that cluster. If its key was replaced since, and the pin of the backup is \
-                 the right one, add --pin {pin}"
+                "restore a backup of the configured cluster. If its key has since been replaced, and the \
+                 backup's pin is correct, add --pin {pin}"
             )));
     }
     if config.join.is_some() || lost_period.is_some_and(|period| period.overlaps_known_log) {
         return Ok(());
     }
-    let what = "nothing here shows that this backup is of your cluster";
+    let what = "cannot verify that this backup belongs to your cluster";
     Err(Failure::new("MM-3634", Exit::Usage, what)
         .with_reason(format!(
-            "the trust-domain key with the pin {pin} sealed it, and an attacker who knows the backup public key can create a backup of another cluster"
+            "it was sealed by the trust-domain key with pin {pin}, and an attacker who knows the backup public \
+             key can create a backup of another cluster"
         ))
         .with_next_step(format!(
-            "compare the pin with `trust_domain_key` in the configuration of an agent, or `join.pin` in that of a \
-             server. If it is the same, repeat the command with --pin {pin}"
+            "compare the pin with `trust_domain_key` in an agent's configuration, or `join.pin` in a server's. \
+             If they match, rerun the command with --pin {pin}"
         )))
 }
 
@@ -136,8 +138,8 @@ fn warn_of_later_authority(state: &State, lost_period: Option<&LostPeriod>) -> b
     let later = later.filter(|later| state.authority(&later.id).is_none());
     if let Some(later) = later {
         print_note(&format!(
-            "the backup is older than authority {}, which has signed since {}. The restored server accepts what it \
-             signed once an agent has told it about the authority",
+            "the backup is older than authority {}, which has been active since {}. The restored server accepts \
+             its SVIDs once an agent has reported that authority",
             later.id, later.at
         ));
     }
@@ -164,13 +166,13 @@ pub async fn check_no_server_runs(
         return Ok(());
     };
     let what = format!(
-        "the cluster still runs: {} answers at {}",
+        "the cluster is still running: {} is reachable at {}",
         first.name, first.address
     );
     Err(Failure::new("MM-3554", Exit::Conflict, what)
-        .with_reason("there would be two clusters with the same identities")
+        .with_reason("restoring would create two clusters with the same identities")
         .with_next_step(
-            "if the cluster has lost its quorum, stop every remaining server, including non-voters, and repeat this \
-             command. If it still has a quorum, let a new server join instead: `mintmark token server`",
+            "if the cluster has lost its quorum, stop every remaining server, including non-voters, and rerun \
+             this command. If it still has a quorum, join a new server instead: `mintmark token server`",
         ))
 }

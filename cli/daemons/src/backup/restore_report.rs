@@ -28,7 +28,8 @@ pub fn print_restore_report(
         "trust_domain_key_pin": hex::encode(report.pin) => label("join pin");
     };
     let next = format!(
-        "start the server with `{}`, then let others join with `mintmark token server`. Agents reconnect automatically",
+        "start the server with `{}`, then add more servers with `mintmark token server`. Agents reconnect \
+         automatically",
         DaemonRole::Server.start_command(config)
     );
     context
@@ -47,5 +48,5 @@ pub fn with_remaining_steps(result: Record, manual: &[LostDenial], next: &str) -
 }
 
 pub fn restore_failure(error: &dyn std::error::Error) -> Failure {
-    Failure::new("MM-3555", Exit::Failure, "the cluster is not restored").with_cause(error)
+    Failure::new("MM-3555", Exit::Failure, "the cluster was not restored").with_cause(error)
 }

@@ -22,11 +22,10 @@ pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) ->
 fn unregistered_broker(status: &Status) -> Option<Finding> {
     let id = status.unregistered_brokers.first()?;
     let node = status.node_names.first().unwrap_or(&status.agent_id);
-    let what = format!(
-        "the configuration names the broker {id}, but no entry registers that identity on this node"
-    );
+    let what =
+        format!("the broker {id} is configured, but no entry registers that identity on this node");
     let finding = Finding::new("brokers", Severity::Warning, what)
-        .with_reason("the agent refuses the broker, so its workloads get no identities")
+        .with_reason("the agent rejects the broker, so its workloads get no identities")
         .fix(format!(
             "on a server, with the broker's user in place of `root`: `mintmark entry create --parent-id {node} --spiffe-id {id} \
              --selector unix:user:root`"
@@ -44,7 +43,7 @@ pub async fn check_attestation_evidence(attestor: &dyn NodeAttestor) -> Finding 
         ),
         Err(error) => Finding::new("evidence", Severity::Critical, error.to_string())
             .with_reason("the agent cannot attest, and gets no SVID after its current one expires")
-            .fix("provide what the message names; docs/node-attestation.md lists what each method needs"),
+            .fix("provide the missing evidence; docs/node-attestation.md lists the requirements of each method"),
     }
 }
 
@@ -60,9 +59,10 @@ fn check_connected(status: &Status) -> Finding {
         ),
     };
     Finding::new("connected", Severity::Warning, what)
-        .with_reason("workloads keep their identities until these expire, and new ones get none")
+        .with_reason("workloads keep their SVIDs until they expire, and new workloads get none")
         .fix(
-            "run `mintmark doctor` on a server: it reports which servers to start; if all are running, check the network to them",
+            "run `mintmark doctor` on a server to see which servers to start; if all are running, check network \
+             connectivity to them",
         )
 }
 
@@ -72,13 +72,9 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
     }
     let expires = Timestamp::from_unix_millis(status.svid_not_after_ms);
     if status.svid_not_after_ms == 0 {
-        return Finding::new(
-            "svid",
-            Severity::Critical,
-            "the agent has no SVID of its own",
-        )
-        .with_reason("no workload on this node gets an identity")
-        .fix("fix the other findings: the agent then attests automatically");
+        return Finding::new("svid", Severity::Critical, "the agent has no agent SVID")
+            .with_reason("no workload on this node gets an identity")
+            .fix("fix the other findings: the agent then attests automatically");
     }
     if expires <= now {
         return Finding::new(
@@ -96,9 +92,9 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
 
 /// Returns the finding for an agent that servers reject. It keeps retrying, and recovers automatically after a restore.
 fn refused(status: &Status) -> Finding {
-    let what = format!("no server accepts this agent: {}", status.refusal);
+    let what = format!("the servers reject this agent: {}", status.refusal);
     let finding = Finding::new("svid", Severity::Critical, what)
-        .with_reason("workloads keep their identities until these expire, and get no new ones");
+        .with_reason("workloads keep their SVIDs until they expire, but cannot renew them");
     if status.way_back.is_empty() {
         return finding;
     }

@@ -13,7 +13,7 @@ pub fn certificates(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     Some(
         Finding::new("aws-certificates", Severity::Warning, problem)
             .with_reason("instances of that region may be unable to attest")
-            .fix("write the region's RSA-2048 certificate there in PEM, or correct `certificates`"),
+            .fix("save the region's RSA-2048 certificate there in PEM format, or correct `certificates`"),
     )
 }
 
@@ -36,7 +36,7 @@ fn finding(id: &'static str, result: Result<(), String>) -> Finding {
     match result {
         Ok(()) => Finding::ok(
             id,
-            format!("the AWS APIs for {method} respond to this shell"),
+            format!("the AWS APIs for {method} are reachable from this shell"),
         ),
         Err(problem) => Finding::new(
             id,
@@ -46,6 +46,6 @@ fn finding(id: &'static str, result: Result<(), String>) -> Finding {
         .with_reason(
             "if the server has the same AWS_* variables as this shell, new nodes cannot attest",
         )
-        .fix("give the server a route to AWS and the permissions in docs/guides/cloud-vms.md"),
+        .fix("give the server network access to AWS and the permissions listed in docs/guides/cloud-vms.md"),
     }
 }

@@ -49,11 +49,11 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
         None => "run `mintmark token generate --spiffe-id NAME` on a server, with this node's previous name, then run the command that it prints on this node"
             .to_owned(),
     };
-    let what = format!("the agent does not run: {reason}");
+    let what = format!("the agent is not running: {reason}");
     let finding = Finding::new("running", Severity::Critical, what);
     Some(
         finding
-            .with_reason("such an agent needs a new join token to rejoin")
+            .with_reason("a banned or evicted agent needs a new join token to rejoin")
             .fix(fix),
     )
 }

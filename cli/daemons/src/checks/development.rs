@@ -11,7 +11,7 @@ const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", 
 /// Returns the finding for a development cluster that is stopped.
 pub fn stopped_cluster_finding(dev_cluster: &ExistingDevCluster) -> Finding {
     let what = format!(
-        "the development cluster in {} does not run",
+        "the development cluster in {} is not running",
         dev_cluster.layout.root().display()
     );
     Finding::new("running", Severity::Critical, what).fix(dev_cluster.start_command())

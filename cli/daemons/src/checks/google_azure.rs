@@ -13,7 +13,7 @@ pub fn roots(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     Some(
         Finding::new("machine-authorities", Severity::Warning, problem)
             .with_reason("no node can attest with azure_imds")
-            .fix("write the CA certificates there in PEM, or correct `ca_bundle_paths`"),
+            .fix("save the CA certificates there in PEM format, or correct `ca_bundle_paths`"),
     )
 }
 
@@ -36,9 +36,10 @@ pub async fn access(config: &Config, host: &Host) -> Vec<Finding> {
 fn finding(id: &'static str, cloud: &str, result: Result<(), AttestationError>) -> Finding {
     let (method, guide) = (id.replace('-', "_"), cloud.to_lowercase());
     match result {
-        Ok(()) => Finding::ok(id, format!("the {cloud} APIs for {method} respond to this shell; at most 10 projects or subscriptions were tried")),
+        Ok(()) => Finding::ok(id, format!("the {cloud} APIs for {method} are reachable from this shell; at most 10 projects \
+             or subscriptions were checked")),
         Err(error) => Finding::new(id, Severity::Warning, format!("{method} {error}"))
             .with_reason("if the server has the same credentials as this shell, attestation or pruning fails")
-            .fix(format!("give the server the route and the permissions in docs/guides/cloud-vms-{guide}.md")),
+            .fix(format!("give the server network access and the permissions listed in docs/guides/cloud-vms-{guide}.md")),
     }
 }

@@ -43,7 +43,7 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
                 "the server cannot use them after a restart",
             ),
         };
-        let fix = "put the tables back, or run `mintmark cluster migrate-kek` while the server is unsealed";
+        let fix = "restore their configuration sections, or run `mintmark cluster migrate-kek` while the server is unsealed";
         found.push(
             Finding::new("kek-services", severity, what)
                 .with_reason(reason)
@@ -57,14 +57,14 @@ pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         );
         let finding = Finding::new("kek-services", Severity::Warning, what)
             .with_reason("they cannot unseal the server")
-            .fix(format!("{MIGRATE} # or remove their tables"));
+            .fix(format!("{MIGRATE} # or remove them from the configuration"));
         found.push(finding);
     }
     if let ([only], true) = (copies.as_slice(), found.is_empty()) {
         let what = format!("{only} has the only copy of the key-encryption key");
         let finding = Finding::new("kek-services", Severity::Info, what)
-            .with_reason("if that key is lost while the servers are stopped, only a backup recovers the cluster")
-            .fix(format!("add a second table under `kek.services`, then run `{MIGRATE}`"));
+            .with_reason("if that key is lost while the servers are stopped, the cluster can only be recovered from a backup")
+            .fix(format!("add a second key service under `kek.services`, then run `{MIGRATE}`"));
         found.push(finding);
     }
     found

@@ -25,7 +25,7 @@ pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
         match disk.mode_if_exposed(path) {
             Ok(Some(_)) => exposed.push(path),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let what = format!("{} cannot be inspected", path.display());
+                let what = format!("cannot inspect {}", path.display());
                 let finding = Finding::new("secrets", Severity::Warning, what);
                 return finding.fix("sudo mintmark doctor");
             }
@@ -77,7 +77,8 @@ pub async fn check_disk(folder: &Path, disk: &Arc<dyn Disk>, start_command: &str
     {
         let folder = folder.display();
         let fix = format!(
-            "free some space on the disk of {folder}, but delete nothing in there; then {start_command}"
+            "free some space on the disk that holds {folder}, without deleting anything in that directory; then \
+             {start_command}"
         );
         return vec![members::full_disk_finding(fix)];
     }
@@ -88,7 +89,10 @@ fn time(timed: std::io::Result<Duration>, folder: &Path) -> Finding {
     match timed {
         Ok(middle) => speed(middle, folder),
         Err(error) => {
-            let what = format!("the disk of {} was not timed: {error}", folder.display());
+            let what = format!(
+                "cannot measure the disk latency of {}: {error}",
+                folder.display()
+            );
             Finding::new("disk", Severity::Info, what)
         }
     }
@@ -113,7 +117,9 @@ fn speed(middle: Duration, folder: &Path) -> Finding {
         return Finding::ok("disk", what);
     }
     Finding::new("disk", Severity::Warning, what)
-        .with_reason("every SVID waits until a majority of the servers has synced it")
+        .with_reason(
+            "each SVID is issued only after a majority of the servers has synced it to disk",
+        )
         .fix(format!("move {} to a local SSD", folder.display()))
 }
 

@@ -138,7 +138,10 @@ pub fn findings(
             ),
         };
         let what = format!("`{key}`: {} {problem}", path.display());
-        let fix = format!("put {} there, or correct `{key}`", expected(kind));
+        let fix = format!(
+            "provide {} at that path, or correct `{key}`",
+            expected(kind)
+        );
         Finding::new("files", severity, what)
             .with_reason(reason)
             .fix(fix)
@@ -157,21 +160,21 @@ pub fn why_hidden(path: &Path, disk: &dyn Disk) -> Option<&'static str> {
         ErrorKind::PermissionDenied => Some("is not readable by this user"),
         _ => path
             .starts_with(CREDENTIALS_DIRECTORY)
-            .then_some("exists only while systemd runs the service"),
+            .then_some("exists only while the service runs under systemd"),
     }
 }
 
 pub(super) fn expected(kind: Content) -> &'static str {
     match kind {
-        Content::Certificates => "CA certificates in PEM",
-        Content::Bundle => "a trust bundle, in PEM or as a SPIFFE document,",
-        Content::Secret => "the secret, on one line,",
-        Content::Pin => "the PIN, on one line and with mode 600,",
+        Content::Certificates => "CA certificates in PEM format",
+        Content::Bundle => "a trust bundle in PEM or SPIFFE format",
+        Content::Secret => "the secret as a single line",
+        Content::Pin => "the PIN as a single line, with mode 600,",
         Content::Text => "a text file",
         Content::Json => "the JSON credentials",
         Content::Kubeconfig => "a kubeconfig",
         Content::Library => "the vendor's PKCS#11 library",
-        Content::Program => "the program mintmark-pkcs11",
+        Content::Program => "the mintmark-pkcs11 executable",
     }
 }
 
@@ -197,14 +200,14 @@ pub(super) fn check(
         }
         Content::Pin if matches!(disk.shared_key_mode_if_exposed(path), Ok(Some(_))) => {
             return Err(format!(
-                "can be read by other users: run `chmod 600 {}`",
+                "is readable by other users: run `chmod 600 {}`",
                 quote_path(path)
             ));
         }
         _ => {}
     }
     let bytes = Zeroizing::new(disk.read(path).map_err(unreadable)?);
-    let text = decode_text(&bytes).map_err(|error| format!("is not text: {error}"))?;
+    let text = decode_text(&bytes).map_err(|error| format!("is not a text file: {error}"))?;
     require(!text.trim().is_empty(), "is empty")?;
     let checked = match kind {
         Content::Secret | Content::Pin => {
@@ -214,7 +217,9 @@ pub(super) fn check(
             );
         }
         Content::Certificates => match pem::parse_certificates(text.as_bytes()) {
-            Ok(certificates) => return require(!certificates.is_empty(), "has no PEM certificate"),
+            Ok(certificates) => {
+                return require(!certificates.is_empty(), "contains no PEM certificate");
+            }
             Err(error) => Err(error.to_string()),
         },
         Content::Bundle => parse_bundle(domain, &text).map(drop),

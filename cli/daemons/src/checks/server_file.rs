@@ -47,7 +47,10 @@ fn absolute(path: &Path) -> PathBuf {
 
 /// Checks that the key-encryption key is stored apart from the data, so that copies of the data do not include it.
 fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
-    let apart = Finding::ok("kek", "the key-encryption key is not kept with the data");
+    let apart = Finding::ok(
+        "kek",
+        "the key-encryption key is stored separately from the data",
+    );
     if kek_services::are_in_use(config, disk) {
         return apart;
     }
@@ -77,7 +80,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
     let start = DaemonRole::Server.start_command(path);
     let of_systemd = |credential: &Path| {
         let name = credential.file_name().unwrap_or_default().display();
-        format!("put the key into /etc/credstore/{name}, then {start}")
+        format!("save the key as /etc/credstore/{name}, then {start}")
     };
     match &config.kek {
         KekSource::File(key)
@@ -87,7 +90,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
         } => {
             let key = key.display();
             format!(
-                "put the key back into {key}: the server detects it automatically, without a restart"
+                "restore the key to {key}: the server detects it automatically, without a restart"
             )
         }
         KekSource::SystemdCredential(name)
@@ -102,7 +105,7 @@ pub fn kek_location_hint(config: &Config, path: &Path) -> String {
             source: PassphraseSource::InMemory(_),
             ..
         } => format!(
-            "set the variable with the passphrase, as `kek` in {} names it, and {start}",
+            "set the passphrase variable that `kek` in {} specifies, and {start}",
             path.display()
         ),
     }
@@ -154,8 +157,9 @@ fn limit_settings(config: &Config) -> impl Iterator<Item = Finding> {
     let too_few = too_few.map(|count| {
         let what = format!("{CONNECTIONS} is only {count}");
         Finding::new("limit-settings", Severity::Warning, what)
-            .with_reason("every agent and remote command needs a connection, and the others are refused")
-            .fix(format!("remove the setting, or allow two for each agent and at least: {CONNECTIONS} = {CONNECTIONS_MIN}"))
+            .with_reason("each agent and remote command needs a connection, and connections over the limit are refused")
+            .fix(format!("remove the setting, or allow two connections per agent, and at least: {CONNECTIONS} = \
+                 {CONNECTIONS_MIN}"))
     });
     let ineffective = limits.exceeded_handshakes_max().map(|max| {
         let what = format!("{HANDSHAKES} is more than two thirds of {CONNECTIONS}");
@@ -176,7 +180,7 @@ fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     Some(
         Finding::new("machine-authorities", Severity::Warning, what)
             .with_reason("no node can attest with x509pop")
-            .fix("write the CA certificates there in PEM, or correct `ca_bundle_paths`"),
+            .fix("save the CA certificates there in PEM format, or correct `ca_bundle_paths`"),
     )
 }
 
@@ -191,7 +195,7 @@ fn tpm_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     Some(
         Finding::new("machine-authorities", Severity::Warning, problem)
             .with_reason("no node can attest with its TPM")
-            .fix("write the CA certificates there in PEM, or correct `ca_bundle_paths`"),
+            .fix("save the CA certificates there in PEM format, or correct `ca_bundle_paths`"),
     )
 }
 
@@ -210,16 +214,16 @@ pub fn file_problem_and_fix(
         Ok(_) if disk.is_file(path) => is_blank(path, disk).then(|| {
             (
                 format!("{file} is empty"),
-                format!("write its content again: {file}"),
+                format!("restore the file's contents: {file}"),
             )
         }),
         Ok(_) => Some((
             format!("{file} is not a regular file"),
-            format!("put a file there: {file}"),
+            format!("replace it with a regular file: {file}"),
         )),
         Err(error) => Some((
-            format!("{file} cannot be used: {error}"),
-            format!("put the file there, for the daemon's user to read: {file}"),
+            format!("cannot use {file}: {error}"),
+            format!("create the file, and make it readable by the daemon's user: {file}"),
         )),
     }
 }
@@ -259,7 +263,7 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let faults = faults.filter_map(|path| file_problem_and_fix(path, true, disk));
     let findings = faults.map(|(what, fix)| {
         Finding::new("files", Severity::Critical, what)
-            .with_reason("the server does not start without it, or stays sealed")
+            .with_reason("without it, the server cannot start or stays sealed")
             .fix(fix)
     });
     findings.collect()
@@ -276,7 +280,7 @@ fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
         let finding = Finding::new("audit sinks", Severity::Warning, what);
         Some(
             finding
-                .with_reason("the audit log is not sent where this file is needed")
+                .with_reason("audit events are not exported to the sink that needs this file")
                 .fix(fix),
         )
     });
@@ -292,11 +296,11 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let missing = folders.filter(|folder| !disk.exists(folder).unwrap_or(true));
     let finding = |folder: &Path| {
         let (folder, data) = (folder.display(), config.data_dir.display());
-        let what = format!("the directory {folder} of an audit sink is missing");
+        let what = format!("the audit sink directory {folder} is missing");
         // It has to belong to the server's user, who owns the data directory.
         Finding::new("audit sinks", Severity::Warning, what)
             .with_reason(
-                "that copy is not written; nothing is lost, because the server resumes it later",
+                "events are not written to that sink; none are lost, because the server resumes the export later",
             )
             .fix(format!(
                 "install -d -m 700 -o $(stat -c %u {data}) {folder}"
@@ -331,7 +335,7 @@ fn backup_folder(config: &Config, path: &Path, disk: &dyn Disk) -> Option<Findin
     let finding = Finding::new("backup-folder", Severity::Warning, what);
     Some(
         finding
-            .with_reason("no automatic backup is made")
+            .with_reason("no automatic backups are created")
             .fix(format!("sed -i 's|{old}|{new}|' {file} {restart}")),
     )
 }
@@ -368,9 +372,9 @@ fn address(config: &Config) -> Finding {
     Finding::new(
         "address",
         Severity::Info,
-        format!("only this machine reaches {api}"),
+        format!("{api} is reachable only from this machine"),
     )
-    .fix("set listen.advertise_api and listen.advertise_peer to a name that other machines know")
+    .fix("set listen.advertise_api and listen.advertise_peer to a name that other machines can resolve")
 }
 
 #[cfg(test)]

@@ -38,7 +38,8 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
         findings.extend(loaded.err().map(|problem| {
             Finding::new("files", Severity::Warning, problem)
                 .with_reason("clients cannot connect to that listener")
-                .fix(format!("put a valid certificate and its key there, or correct `{table}.certificate` and `{table}.key`"))
+                .fix(format!("install a valid certificate and its key there, or correct `{table}.certificate` and \
+                     `{table}.key`"))
         }));
     }
     if let Some(directory) = &config.detections_dir {
@@ -46,7 +47,7 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
         let warnings = rules.iter().flat_map(|rule| &rule.warnings).cloned();
         findings.extend(problems.into_iter().chain(warnings).map(|problem| {
             Finding::new("files", Severity::Warning, problem)
-                .with_reason("that rule may never detect anything")
+                .with_reason("that rule may never match")
                 .fix("correct the rule, or `detections_dir`")
         }));
     }
@@ -61,12 +62,12 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
             .is_ok_and(|bytes| !is_key(&bytes))
     {
         let what = format!(
-            "{} holds neither 32 bytes nor 64 hexadecimal digits",
+            "{} must contain 32 bytes or 64 hexadecimal digits",
             key.display()
         );
         let finding = Finding::new("files", Severity::Critical, what)
-            .with_reason("the server does not start with it")
-            .fix("put the key back; for a new server, delete the file, and the server generates a key");
+            .with_reason("the server cannot start with this key")
+            .fix("restore the key; for a new server, delete the file, and the server generates a key");
         findings.push(finding);
         return findings;
     }
@@ -81,14 +82,15 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
         && let Err(error) = check_kek(disk, &vault, &config.kek)
     {
         let what = format!(
-            "{} does not unseal this server: {}",
+            "{} cannot unseal this server: {}",
             key.display(),
             describe_with_causes(&error)
         );
         findings.push(
             Finding::new("files", Severity::Critical, what)
                 .with_reason("the server would stay sealed after a restart")
-                .fix("put the key back, or correct `kek`; to change the key, run `mintmark cluster migrate-kek` before a restart"),
+                .fix("restore the key, or correct `kek`; to change the key, run `mintmark cluster migrate-kek` \
+                     before restarting"),
         );
     }
     findings

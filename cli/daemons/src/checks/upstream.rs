@@ -52,9 +52,9 @@ async fn find(config: &Config, host: &Host, may_connect: bool) -> Option<Finding
     };
     Some(checked.await.unwrap_or_else(|error: UpstreamError| {
         let cause = error.cause.as_str();
-        let what = format!("the upstream CA {name} cannot be used ({cause}): {error}");
+        let what = format!("cannot use the upstream CA {name} ({cause}): {error}");
         failed_job_finding("upstream", what)
-            .fix("fix the reported problem; a running server reads the files again, but needs a restart for a changed setting")
+            .fix("fix the reported problem; a running server reloads the files, but changed settings require a restart")
     }))
 }
 
@@ -70,9 +70,10 @@ fn warning(name: &str, pinned: &Pinned, now: Timestamp) -> Option<Finding> {
         Pinned::Roots(roots) => roots.iter().all(|root| root.is_root()),
     };
     if !has_roots {
-        let what = format!("the certificates of the upstream CA {name} do not end with a root");
+        let what =
+            format!("the certificate chain of the upstream CA {name} does not end with a root");
         return Some(Finding::new("upstream", Severity::Warning, what)
-            .with_reason("programs that verify with OpenSSL, such as nginx and PostgreSQL, reject SVIDs that chain to it")
+            .with_reason("applications that use OpenSSL, such as nginx and PostgreSQL, reject SVIDs that chain to it")
             .fix("end a `certificate` file with the self-signed root, and put only self-signed roots into a `roots` file"));
     }
     let mut ders = all.iter().map(|one| one.certificate_der());
@@ -143,7 +144,7 @@ mod tests {
             (1, "issuing root", Severity::Ok, "can sign"),
             (340, "issuing root", Severity::Warning, "expires at"),
             (400, "issuing root", Severity::Critical, ""),
-            (1, "issuing", Severity::Warning, "do not end with a root"),
+            (1, "issuing", Severity::Warning, "does not end with a root"),
             (
                 1,
                 "root",

@@ -18,7 +18,7 @@ fn finding(source: AttestorDependency) -> Finding {
     let finding = match source.problem {
         None => Finding::ok(source.kind, format!("{} is reachable", source.name)),
         Some(problem) => Finding::new(source.kind, Severity::Critical, problem.description)
-            .with_reason("workloads that need selectors of this kind get no new identity")
+            .with_reason("workloads that need selectors of this type get no new identity")
             .fix(problem.advice),
     };
     finding.about("agent")

@@ -47,7 +47,7 @@ impl Banner<'_> {
             lines.push(format!("status page     http://{}/", server.http));
         }
         let state = if self.is_directory_temporary {
-            "removed at the end"
+            "removed on exit"
         } else {
             "kept"
         };
@@ -70,7 +70,7 @@ impl Banner<'_> {
             lines.push(format!("       {command}"));
         }
         lines.push(String::new());
-        lines.push("Ctrl-C ends it.".to_owned());
+        lines.push("Press Ctrl-C to stop.".to_owned());
         lines.join("\n")
     }
 
@@ -83,27 +83,27 @@ impl Banner<'_> {
         };
         let mut steps = vec![
             (
-                "Fetch an SVID and look at it",
+                "Fetch and inspect an SVID",
                 "mintmark x509 fetch".to_owned(),
             ),
             ("Watch it rotate", "mintmark x509 fetch --watch".to_owned()),
             (
-                "Register another workload (here: everything that another user runs)",
+                "Register another workload (here, all processes of another user)",
                 format!(
                     "mintmark entry create --parent-id {} --spiffe-id spiffe://{}/web --selector unix:user:{other}",
                     e.node_alias, e.trust_domain
                 ),
             ),
             (
-                "Ask why a process has an identity or not",
+                "Explain why a process does or does not get an identity",
                 "mintmark explain --pid $$".to_owned(),
             ),
             (
-                "See who gets which identity, as it happens",
+                "Watch identities being issued in real time",
                 "mintmark audit tail --follow".to_owned(),
             ),
             (
-                "Check that nobody has changed the log",
+                "Verify the integrity of the audit log",
                 "mintmark audit verify".to_owned(),
             ),
         ];

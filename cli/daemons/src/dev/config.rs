@@ -162,6 +162,6 @@ pub fn agent_config(
 
 fn to_toml<T: Serialize>(file: &T) -> Result<String, Failure> {
     toml::to_string(file).map_err(|e| {
-        Failure::new("MM-3104", Exit::Failure, "cannot write a configuration").with_cause(&e)
+        Failure::new("MM-3104", Exit::Failure, "cannot write the configuration").with_cause(&e)
     })
 }

@@ -48,7 +48,7 @@ pub async fn replace_busy_ports(
             }
             let new = pick_free_ports(host, 1).await?.pop().unwrap_or_default();
             print_note(&format!(
-                "another program uses {address}, so {} moves to {new}",
+                "{address} is already in use, so {} moves to {new}",
                 server.name
             ));
             changes.insert(std::mem::replace(address, new.clone()), new);

@@ -51,7 +51,7 @@ pub fn load_existing_spec(
     };
     let asked = args.trust_domain.as_ref().map(TrustDomain::as_str);
     if let Some(asked) = asked.filter(|asked| *asked != plan.trust_domain) {
-        let what = "the directory holds another trust domain";
+        let what = "the directory belongs to a different trust domain";
         return Err(Failure::new("MM-3105", Exit::Conflict, what)
             .with_reason(format!("{} is not {asked}", plan.trust_domain))
             .with_next_step("omit --trust-domain, or choose another directory"));
@@ -61,14 +61,14 @@ pub fn load_existing_spec(
         return Ok(Some(plan));
     }
     let what = format!(
-        "{} holds a cluster that was made with other flags",
+        "{} contains a cluster that was created with different flags",
         layout.root().display()
     );
     Err(Failure::new("MM-3107", Exit::Conflict, what)
         .with_reason(differences.join("\n"))
         .with_next_step(
-            "nothing was changed: omit these flags to start it as it is, or make another cluster with \
-             another --dir",
+            "nothing was changed: omit these flags to start the existing cluster, or create a new one with a \
+             different --dir",
         ))
 }
 
@@ -79,7 +79,7 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
         let Some(asked) = asked else { return };
         if made.as_ref() != Some(&asked) {
             let made = made.unwrap_or_else(|| "an unknown value".to_owned());
-            differences.push(format!("--{flag} {asked}: it was made with {made}"));
+            differences.push(format!("--{flag} {asked}: it was created with {made}"));
         }
     };
     compare(
@@ -187,10 +187,10 @@ mod tests {
         ];
         let found = differences(&args(&asked), &plan(&[]));
         let expected = [
-            "--servers 2: it was made with 1",
-            "--pq hybrid: it was made with off",
-            "--x509-ttl 60s: it was made with 120s",
-            "--ca-ttl 3600s: it was made with 86400s",
+            "--servers 2: it was created with 1",
+            "--pq hybrid: it was created with off",
+            "--x509-ttl 60s: it was created with 120s",
+            "--ca-ttl 3600s: it was created with 86400s",
         ];
         assert_eq!(found, expected);
     }

@@ -69,7 +69,7 @@ impl RunningDaemons {
             return;
         }
         let missing = format!(
-            "most servers have to run, and {} joined this cluster and does not answer",
+            "a majority of the servers must be running, but {} joined this cluster and cannot be reached",
             names.join(" and ")
         );
         print_note(&format!("waiting: {missing}"));
@@ -110,13 +110,13 @@ impl RunningDaemons {
                 if was_removed(status, &layout.log_path(name), disk) {
                     let what = removed(layout, name, disk);
                     return Err(Failure::new("MM-3121", Exit::Failure, what)
-                        .with_next_step("start it once more"));
+                        .with_next_step("start the cluster again"));
                 }
-                let what = format!("{name} ended: {status}");
+                let what = format!("{name} exited: {status}");
                 return Err(Failure::new("MM-3121", Exit::Failure, what)
                     .with_reason(read_exit_message(&layout.log_path(name), disk))
                     .with_next_step(format!(
-                        "the whole log is {}",
+                        "see the full log in {}",
                         layout.log_path(name).display()
                     )));
             }
@@ -163,31 +163,35 @@ impl RunningDaemons {
                 // The agent may have been started manually.
                 let in_use = status.code() == Some(EXIT_IN_USE);
                 if name == AGENT_NAME && !is_denial(status) && !in_use {
-                    let what = format!("the agent ended: {status}");
+                    let what = format!("the agent exited: {status}");
                     return Err(Failure::new("MM-3122", Exit::Failure, what));
                 }
                 if !told.insert(name.clone()) {
                     let token = disk.read(&layout.join_token_path(&name)).ok();
                     if name == AGENT_NAME && !in_use && token.is_some() && token != spent_token {
-                        print_note("the agent joins again with the new token");
+                        print_note("the agent is rejoining with the new token");
                         *daemon = daemon.restart()?;
                         told.remove(&name);
                     }
                     continue;
                 }
                 if name == AGENT_NAME && in_use {
-                    print_note("another agent runs on this directory");
+                    print_note("another agent is using this directory");
                 } else if name == AGENT_NAME {
                     spent_token = disk.read(&layout.join_token_path(&name)).ok();
                     print_note(&denied(layout, workload, disk));
                 } else if was_removed(status, &layout.log_path(&name), disk) {
                     print_note(&removed(layout, &name, disk));
                 } else {
-                    print_note(&format!("{name} ended: {status}"));
+                    print_note(&format!("{name} exited: {status}"));
                 }
             }
             if servers == 0 {
-                return Err(Failure::new("MM-3123", Exit::Failure, "no server is left"));
+                return Err(Failure::new(
+                    "MM-3123",
+                    Exit::Failure,
+                    "all servers have exited",
+                ));
             }
         }
     }
@@ -220,8 +224,8 @@ fn was_removed(status: ExitStatus, log: &Path, disk: &dyn Disk) -> bool {
 /// Deletes a removed server's data so that it can be replaced, and returns the message to print.
 fn removed(layout: &DevDirectory, name: &str, disk: &dyn Disk) -> String {
     let outlook = match layout.remove_daemon_data(name, disk) {
-        Ok(()) => "the next start on this directory replaces it".to_owned(),
-        Err(error) => format!("its files cannot be removed: {error}"),
+        Ok(()) => "it is replaced the next time you start the cluster in this directory".to_owned(),
+        Err(error) => format!("cannot remove its files: {error}"),
     };
     format!("{name} was removed from the cluster; {outlook}")
 }
@@ -233,11 +237,7 @@ fn is_denial(status: ExitStatus) -> bool {
 /// Builds the message for a denied agent: its error, and what still works.
 fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> String {
     format!(
-        "the agent ended: {}\n\
-         \x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\
-         \x20   mintmark audit tail\n\
-         \x20 To give this node a new identity, make a new token. The agent then restarts automatically:\n\
-         \x20   mintmark token generate --spiffe-id {} --write {}",
+        "the agent exited: {}\n\x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\x20   mintmark audit tail\n\x20 To give this node a new identity, create a new token. The agent then restarts automatically:\n\x20   mintmark token generate --spiffe-id {} --write {}",
         read_exit_message(&layout.log_path(AGENT_NAME), disk),
         workload.node_alias,
         layout.join_token_path(AGENT_NAME).display(),

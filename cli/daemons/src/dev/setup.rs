@@ -153,7 +153,7 @@ impl StartedCluster<'_> {
             non_voter: false,
         };
         let token = send_request(
-            "make a server token",
+            "create a server token",
             ClusterClient::new(self.admin(member)).create_server_token(asked),
         )
         .await?;
@@ -242,7 +242,7 @@ impl StartedCluster<'_> {
     /// Registers the current user, unless already registered.
     async fn register(&self, leading_server: &LeadingServer<'_>) -> Result<DevWorkload, Failure> {
         let trust_domain: TrustDomain = self.plan.trust_domain.parse().map_err(|e| {
-            Failure::new("MM-3102", Exit::Usage, "the plan names no trust domain").with_cause(&e)
+            Failure::new("MM-3102", Exit::Usage, "the plan has no trust domain").with_cause(&e)
         })?;
         let uid = nix::unistd::Uid::current();
         let name = mintmark_runtime::accounts::user_by_id(uid.as_raw())
@@ -305,7 +305,7 @@ impl StartedCluster<'_> {
             ..Default::default()
         };
         let token = send_request(
-            "make a join token",
+            "create a join token",
             AgentClient::new(self.admin(leading_server.by)).create_join_token(asked),
         )
         .await?;
@@ -334,7 +334,7 @@ impl StartedCluster<'_> {
             if !renewed && running.agent_is_denied() {
                 renewed = true;
                 print_note(
-                    "the agent was banned or evicted earlier: it joins again with a new token",
+                    "the agent was previously banned or evicted: rejoining with a new token",
                 );
                 self.agent_token(leading_server, workload).await?;
                 self.start_daemon(AGENT_NAME, "agent", running)?;
@@ -375,7 +375,7 @@ impl StartedCluster<'_> {
             parent_id: &status.agent_id,
             selector: (AGENT_ID_SELECTOR, status.agent_id.clone()),
         };
-        if let Err(failure) = self.create("name the node", entry, found).await {
+        if let Err(failure) = self.create("register the node alias", entry, found).await {
             print_note(&failure.to_string());
         }
         true

@@ -63,13 +63,13 @@ impl DevDirectory {
             return Err(Failure::new(
                 "MM-3101",
                 Exit::Usage,
-                format!("the path of a socket would have {length} bytes"),
+                format!("a socket path would be {length} bytes long"),
             )
             .with_reason(format!(
-                "{} is longer than the {SOCKET_PATH_MAX} bytes that Linux allows",
+                "{} exceeds the Linux limit of {SOCKET_PATH_MAX} bytes",
                 longest.display()
             ))
-            .with_next_step("choose a shorter directory with --dir"));
+            .with_next_step("choose a shorter path with --dir"));
         }
         Ok(layout)
     }
@@ -140,7 +140,7 @@ impl DevDirectory {
             Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {
                 let what = format!("{} is a file", self.root.display());
                 return Err(Failure::new("MM-3100", Exit::Failure, what).with_next_step(
-                    "name a directory with --dir; it is created if it does not exist",
+                    "specify a directory with --dir; it is created if it does not exist",
                 ));
             }
             Err(e) => return Err(unreadable(&path, &e)),
@@ -151,9 +151,9 @@ impl DevDirectory {
             return Err(Failure::new(
                 "MM-3102",
                 Exit::Usage,
-                format!("{} was written by another version", path.display()),
+                format!("{} was written by a different version", path.display()),
             )
-            .with_next_step("use another directory, or the version that made this one"));
+            .with_next_step("use another directory, or the version that created this one"));
         }
         Ok(Some(plan))
     }

@@ -55,7 +55,7 @@ impl InitAnswers {
             (given, _) => flag_or_prompt(
                 given.as_ref(),
                 "--address",
-                "the name or IP address under which other machines reach this one",
+                "the host name or IP address that other machines use to reach this one",
                 machine.as_deref(),
             )?,
         };
@@ -106,7 +106,7 @@ async fn own_address(cluster: &Address, context: &Context) -> Result<String, Fai
         Failure::new("MM-3515", Exit::Unavailable, what)
             .with_cause(&e)
             .with_next_step(
-                "check the name and the network; name this machine's address with --address",
+                "check the name and the network, or specify this machine's address with --address",
             )
     })?;
     Ok(bracketed(&own.to_string()))
@@ -122,8 +122,8 @@ fn flag_or_prompt(
         return Ok(given.clone());
     }
     let missing = || {
-        Failure::new("MM-3516", Exit::Usage, format!("{what}, is missing"))
-            .with_next_step(format!("give it with {flag}"))
+        Failure::new("MM-3516", Exit::Usage, format!("missing {what}"))
+            .with_next_step(format!("specify it with {flag}"))
     };
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(missing());

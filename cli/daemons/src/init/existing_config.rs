@@ -43,14 +43,14 @@ pub fn reconcile_existing_config(
     for (flag, given, there) in known {
         if given.is_some() && *given != there {
             let what = format!(
-                "{} already exists, and has a different {flag}",
+                "{} already exists with a different {flag}",
                 paths.config.display()
             );
             let there = there.unwrap_or_else(|| "nothing".to_owned());
             return Err(Failure::new("MM-3514", Exit::Conflict, what)
                 .with_reason(format!("it has {there}; nothing was changed"))
                 .with_next_step(
-                    "omit the flag to continue with that server; to start over, move the file away",
+                    "omit the flag to continue with that server; to start over, move or delete the file",
                 ));
         }
     }
@@ -91,7 +91,8 @@ fn warn_about_unused_flags(args: &InitArgs, config: &Config, path: &Path) {
         if given.as_ref().is_some_and(differs) {
             let path = path.display();
             print_note(&format!(
-                "warning: {flag} is not used, because {path} already has {present}. To change it, edit `{key}` there"
+                "warning: {flag} is ignored, because {path} already has {present}. To change it, edit `{key}` in \
+                 that file"
             ));
         }
     }

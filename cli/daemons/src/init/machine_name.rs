@@ -28,7 +28,7 @@ pub async fn find_active_agent_by_name(
         }),
         ..ListEntriesRequest::default()
     });
-    let found = send_request("look for the agents with this name", asked).await?;
+    let found = send_request("find agents with this name", asked).await?;
     let mut agents = AgentClient::new(channel.clone());
     for entry in found
         .entries
@@ -47,7 +47,7 @@ pub async fn find_active_agent_by_name(
             Ok(agent) if !agent.get_ref().banned => return Ok(Some(agent_id)),
             Ok(_) => {}
             Err(status) if status.code() == Code::NotFound => {}
-            Err(status) => return Err(Failure::from_status("look at an agent", &status)),
+            Err(status) => return Err(Failure::from_status("get an agent", &status)),
         }
     }
     Ok(None)

@@ -126,7 +126,7 @@ impl InitReport<'_> {
             ttl_seconds: u64::from(self.args.token_ttl.0),
             non_voter: false,
         });
-        let made = send_request("make a server token", asked).await?;
+        let made = send_request("create a server token", asked).await?;
         let join = to.for_server(&made.token);
         Ok(RemoteCommand {
             spiffe_id: None,
@@ -149,7 +149,7 @@ impl InitReport<'_> {
             agent_id: Some(spiffe_id_to_wire("--agent", &id)?),
             ..Default::default()
         });
-        let made = send_request("make a join token", asked).await?;
+        let made = send_request("create a join token", asked).await?;
         let join = to.for_agent(&made.value);
         Ok(RemoteCommand {
             spiffe_id: Some(id),
@@ -167,12 +167,14 @@ impl InitReport<'_> {
             document.trust_domain, document.address, document.fingerprint, document.configuration
         );
         if let Some(pid) = document.pid {
-            text.push_str(&format!("process         {pid}; `kill {pid}` stops it\n"));
+            text.push_str(&format!(
+                "process         {pid}; stop it with `kill {pid}`\n"
+            ));
         }
         if let Some(own) = self.installation.directory() {
             let export = format!("export MINTMARK_DIR={}", own.display());
             text.push_str(&format!(
-                "\nFor other commands in this terminal:\n\n  {export}\n"
+                "\nTo run other commands in this terminal:\n\n  {export}\n"
             ));
         }
         let mut part = |title: &str, lines: Vec<String>| {
@@ -196,12 +198,14 @@ impl InitReport<'_> {
         };
         let (servers, agents) = (&document.join_server, &document.join_agent);
         let title = format!(
-            "Further servers: one command for each machine, as root, before {}. It asks for the token below it.",
+            "Additional servers: run one command on each machine, as root, before {}. When prompted, paste the \
+             token below it.",
             expires(servers)
         );
         part(&title, commands(servers));
         let title = format!(
-            "Agents: one command for each machine, as root, before {}. It asks for the token below it.",
+            "Agents: run one command on each machine, as root, before {}. When prompted, paste the token below \
+             it.",
             expires(agents)
         );
         part(&title, commands(agents));
@@ -212,8 +216,7 @@ impl InitReport<'_> {
         let named = document.named_agents.iter();
         let named = named.map(|one| format!("  {} is {}", one.spiffe_id, one.agent));
         let title = format!(
-            "Agents that joined before. For another machine, choose a new name:\n  \
-             mintmark token generate --spiffe-id spiffe://{}/node/NAME",
+            "Some agents have already joined. To add another node, choose a new name:\n  mintmark token generate --spiffe-id spiffe://{}/node/NAME",
             document.trust_domain
         );
         part(&title, named.collect());
@@ -223,7 +226,7 @@ impl InitReport<'_> {
         }
         let findings = document.not_yet_safe.iter().map(Finding::text);
         part(
-            "Not yet safe (`mintmark doctor` looks again):",
+            "Remaining risks (run `mintmark doctor` to check again):",
             findings.collect(),
         );
         text

@@ -147,7 +147,7 @@ fn presence_warning(located: Result<&LocateAgentsResponse, &Failure>) -> Option<
             response.silent_servers.join(", ")
         )),
         Err(failure) => Some(format!(
-            "the names and connections of agents are missing: {}",
+            "agent names and connection status are unavailable: {}",
             failure.reason()
         )),
     }

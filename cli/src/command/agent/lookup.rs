@@ -60,9 +60,9 @@ fn with_name<'a>(agents: &'a [AttestedAgent], given: &str) -> Vec<&'a str> {
 }
 
 fn unknown(given: &str) -> Failure {
-    let what = format!("there is no agent `{given}`");
+    let what = format!("agent `{given}` not found");
     Failure::new("MM-3203", Exit::Usage, what)
-        .with_next_step("give the ID or the name that `mintmark agent list` shows")
+        .with_next_step("specify an ID or name from `mintmark agent list`")
 }
 
 #[cfg(test)]

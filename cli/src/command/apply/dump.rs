@@ -39,7 +39,7 @@ pub async fn run(args: DumpArgs, context: &Context) -> Result<(), Failure> {
     let file = Box::pin(sections(&args.sections, channel, context)).await;
     let file = file.map_err(|failure| match failure.exit() {
         Exit::Denied => failure.with_next_step(
-            "name the sections that your role may read, as in `mintmark dump entries secrets`",
+            "specify the sections that your role can read, for example `mintmark dump entries secrets`",
         ),
         _ => failure,
     })?;

@@ -139,10 +139,10 @@ impl Progress {
             return Some("the cluster is unavailable".to_owned());
         }
         if change.is_deletion() && self.is_incomplete {
-            return Some("deletions wait until all other changes are applied".to_owned());
+            return Some("deletions are deferred until all other changes are applied".to_owned());
         }
         let (kind, name) = change.needs.iter().find(|one| self.missing.contains(one))?;
-        Some(format!("it needs the {} {name}", kind.nouns().0))
+        Some(format!("it depends on the {} {name}", kind.nouns().0))
     }
 
     fn status(&mut self, sent: Result<(), Failure>) -> Status {

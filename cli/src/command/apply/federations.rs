@@ -59,8 +59,7 @@ impl FederationDocument {
         let mut bundle = None;
         if let Some(text) = &self.bundle {
             let parsed = parse_bundle(&domain, text);
-            let (parsed, skipped) =
-                parsed.map_err(|why| format!("its bundle cannot be used: {why}"))?;
+            let (parsed, skipped) = parsed.map_err(|why| format!("invalid bundle: {why}"))?;
             warn_about_unusable_keys(domain.as_str(), &parsed, &skipped);
             bundle = Some(parsed);
         }
@@ -102,7 +101,7 @@ pub async fn plan(
             (None, None) => return Err(wrong("it needs a `url`, a `bundle` or a `bundle_file`")),
             (None, Some(_)) if old.is_some_and(|old| old.endpoint.is_some()) => {
                 return Err(wrong(
-                    "it has an endpoint in the cluster. Declare its `url`, or remove the federation first",
+                    "the existing federation has an endpoint. Declare its `url`, or remove the federation first",
                 ));
             }
             (None, Some(bundle)) => {
@@ -145,7 +144,7 @@ fn plan_endpoint(
         && bundle.is_none()
     {
         return Err(
-            "https_spiffe needs a `bundle` or `bundle_file` to authenticate the endpoint at first",
+            "https_spiffe requires a `bundle` or `bundle_file` to authenticate the endpoint on the first fetch",
         );
     }
     let relationship = Box::new(relationship_to_spire(&new.domain, endpoint, bundle, None));

@@ -94,7 +94,7 @@ impl Files {
             self.policies.len(),
         ];
         if counts.iter().all(|count| *count == 0) {
-            let what = "the files declare nothing, and --prune would delete all that they own";
+            let what = "the files declare no objects, so --prune would delete everything they own";
             return Err(Failure::new("MM-3208", Exit::Usage, what));
         }
         Ok(())
@@ -103,14 +103,16 @@ impl Files {
     fn set_owner(&mut self, file: &str, owner: String) -> Result<(), Failure> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if !owner.starts_with(char::is_alphanumeric) || !owner.chars().all(is_allowed) {
-            let why = "`owner` must start with a letter or digit, and contain only those, dots, hyphens and underscores";
+            let why = "`owner` must start with a letter or digit, and contain only letters, digits, dots, hyphens \
+                 and underscores";
             return Err(invalid(file, why));
         }
         match self.owner.get_or_insert((file.to_owned(), owner.clone())) {
             (other_file, other) if *other != owner => Err(invalid(
                 file,
                 format!(
-                    "its owner is {owner}, but that of {other_file} is {other}. Apply each owner's files separately"
+                    "its owner is {owner}, but the owner of {other_file} is {other}. Apply each owner's files \
+                     separately"
                 ),
             )),
             _ => Ok(()),
@@ -133,9 +135,9 @@ pub fn read(paths: &[PathBuf], context: &Context) -> Result<Files, Failure> {
         let before = found.len();
         reader.find(path, 0, &mut found)?;
         if found.len() == before && !is_repeated {
-            let what = format!("{} has no YAML or JSON file", path.display());
+            let what = format!("{} contains no YAML or JSON file", path.display());
             return Err(Failure::new("MM-3003", Exit::Usage, what)
-                .with_next_step("give the directory that has the files"));
+                .with_next_step("specify the directory that contains the files"));
         }
     }
     // A JSON file that a YAML file refers to, such as a key set, is not itself configuration.
@@ -195,7 +197,10 @@ impl Reader<'_> {
         let text = self.context.read_text(path)?;
         self.bytes = self.bytes.saturating_add(text.len() as u64);
         if self.bytes > BYTES_MAX {
-            let why = format!("together, the files exceed {} MiB", BYTES_MAX >> 20);
+            let why = format!(
+                "the total size of the files exceeds {} MiB",
+                BYTES_MAX >> 20
+            );
             return Err(invalid(&path.display().to_string(), why));
         }
         Ok(text.replace("\r\n", "\n"))
@@ -215,7 +220,7 @@ impl Reader<'_> {
         if inline.is_some() {
             return Err(invalid(
                 &name,
-                format!("give `{key}` or `{key}_file`, not both"),
+                format!("specify `{key}` or `{key}_file`, not both"),
             ));
         }
         let file = path.parent().unwrap_or(path).join(file);
@@ -249,7 +254,7 @@ impl Reader<'_> {
         files.exclusive.extend(document.exclusive);
         // A template with an unset variable must not clear a setting, such as the sign-in provider.
         if let Some((key, _)) = document.settings.iter().find(|(_, value)| value.is_none()) {
-            let why = format!("`{key}` has no value. To clear it, write \"\"");
+            let why = format!("`{key}` has no value. To clear it, set it to \"\"");
             return Err(invalid(&name, why));
         }
         let settings = document.settings.into_iter();
@@ -281,7 +286,10 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
 /// Parses a file in this format, or in any format of `entry apply`.
 fn parse(name: &str, text: &str) -> Result<Vec<Document>, Failure> {
     if text.trim().is_empty() {
-        return Err(invalid(name, "it is empty, as after a failed redirection"));
+        return Err(invalid(
+            name,
+            "it is empty, possibly because a redirection failed",
+        ));
     }
     let parsed = serde_saphyr::from_multiple_with_options(text, for_length(text.len()));
     parsed.or_else(|error| match parse_entries(name, text) {

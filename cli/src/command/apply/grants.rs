@@ -95,7 +95,7 @@ pub async fn plan(
         let position = find(&|old| is_owned(&old)).or_else(|| find(&|old| !is_extended(old)));
         if position.is_none() && has_expired(&new, now) {
             print_note(&format!(
-                "the grant of {name} has expired, so it is left out"
+                "the grant for {name} has expired, so it is skipped"
             ));
             continue;
         }
@@ -153,13 +153,13 @@ fn put(
         change.id = old.map(|old| old.id.to_string()).unwrap_or_default();
         if !new.is_live(now) {
             let why = format!(
-                "the grant of {name} would not be in effect: `until` or `review_by` has passed"
+                "the grant for {name} would not be in effect: `until` or `review_by` has passed"
             );
             return Err(invalid(file, why));
         }
     } else if !new.is_live(now) {
         print_note(&format!(
-            "warning: the grant of {name} is not in effect, because its review is overdue"
+            "warning: the grant for {name} is not in effect, because its review is overdue"
         ));
     }
     Ok(())
@@ -220,11 +220,14 @@ fn find_lockout(
         && !after.iter().any(is_callers)
     {
         return Some(lockout(format!(
-            "you would lose the grant of {}",
+            "you would lose the grant for {}",
             name(last)
         )));
     }
     let last = before.iter().find(|one| is_admin(one))?;
-    let reason = format!("no admin grant would remain without that of {}", name(last));
+    let reason = format!(
+        "no admin grant would remain without the grant for {}",
+        name(last)
+    );
     (!after.iter().any(is_admin)).then(|| lockout(reason))
 }

@@ -86,7 +86,7 @@ fn complete(issuer: &mut wire::TokenIssuer, trust_domain: &TrustDomain) -> Resul
     }
     let keys = ProviderKeys::parse(&issuer.keys);
     keys.map(drop)
-        .map_err(|problem| format!("its keys cannot be used: {problem}"))
+        .map_err(|problem| format!("invalid keys: {problem}"))
 }
 
 pub fn values(issuer: &wire::TokenIssuer) -> Values {

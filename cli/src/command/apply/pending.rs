@@ -57,8 +57,8 @@ pub fn mark(changes: &mut [Change], requests: &BTreeMap<String, String>) {
     }
     for id in BTreeSet::from_iter(unplanned.into_values()) {
         print_note(&format!(
-            "warning: your open request {id} has a change that these files do not ask for. If it is outdated, withdraw it: \
-             `mintmark request deny {id}`"
+            "warning: your open request {id} contains a change that is not in these files. If it is outdated, \
+             withdraw it: `mintmark request deny {id}`"
         ));
     }
 }

@@ -37,7 +37,7 @@ pub async fn plan(
     let mut names = Names::default();
     for (file, text) in declared {
         names.insert("policy", &file)?;
-        let name = format!("the policy of {file}");
+        let name = format!("the policy in {file}");
         let new = policy::check_length(text, &name)?;
         // The parser quotes the line that it rejects, and `policy_file` may name a credential.
         if !new

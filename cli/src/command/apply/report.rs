@@ -154,7 +154,7 @@ pub fn outcome(plan: &Plan) -> Result<(), Failure> {
         .iter()
         .map(|id| format!("\n  mintmark request approve {id}"));
     let next = format!(
-        "have the requests approved, then repeat this command:{}",
+        "get the requests approved, then rerun this command:{}",
         String::from_iter(commands)
     );
     Err(failure(PENDING, Exit::Unhealthy, "changes are waiting for approval").with_next_step(next))

@@ -54,7 +54,7 @@ pub async fn plan(
         let old = existing.get(&*name).ok_or_else(|| {
             invalid(
                 &file,
-                format!("there is no secret {name}, and files cannot contain its value"),
+                format!("secret {name} does not exist, and files cannot contain its value"),
             )
             .with_next_step("store it first: `mintmark secret put NAME`")
         })?;

@@ -88,7 +88,7 @@ fn parse(flags: &[String]) -> Result<ChangeSettingsRequest, String> {
     args.map(SettingsArgs::asked).map_err(|error| {
         let valid = error.get(clap::error::ContextKind::ValidValue);
         let cause = std::error::Error::source(&error).map(ToString::to_string);
-        let valid = valid.map(|values| format!("write one of {values}"));
+        let valid = valid.map(|values| format!("use one of {values}"));
         cause.or(valid).unwrap_or_else(|| error.kind().to_string())
     })
 }

@@ -27,7 +27,7 @@ pub async fn run(args: CopyArgs, context: &Context) -> Result<(), Failure> {
     let (source, verifier) = args.log_args.open_log(context).await?;
     let copy = copy_log(&source, &verifier, &args.folder, args.leaves, context).await?;
     let contents = if copy.with_leaves {
-        "with the leaves"
+        "with events"
     } else {
         "hashes only"
     };

@@ -60,15 +60,15 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
     if severe == 0 {
         return Ok(());
     }
-    let what = format!("{severe} findings are of level high or critical");
+    let what = format!("high or critical findings: {severe}");
     Err(Failure::new("MM-3680", Exit::Unhealthy, what).with_next_step(
-        "`mintmark audit tail` shows the leaves, and `mintmark incident open` keeps notes and deadlines",
+        "view the events with `mintmark audit tail`, and track notes and deadlines with `mintmark incident open`",
     ))
 }
 
 fn chosen_rules(place: Option<&Path>, context: &Context) -> Result<Vec<DetectionRule>, Failure> {
     let unusable = |why: String| {
-        Failure::new("MM-3681", Exit::Usage, "these rules cannot be used").with_reason(why)
+        Failure::new("MM-3681", Exit::Usage, "invalid detection rules").with_reason(why)
     };
     if let Some(file) = place.filter(|place| context.host.disk.is_file(place)) {
         let name = file.display().to_string();
@@ -91,9 +91,9 @@ fn observe_file(
     let mut seen = false;
     for (number, line) in (1_u64..).zip(context.open(file)?.lines()) {
         let wrong = |why: &dyn std::error::Error| {
-            let what = format!("line {number} of {name} is no leaf of an audit log");
+            let what = format!("line {number} of {name} is not an audit event");
             Failure::new("MM-3003", Exit::Usage, what).with_cause(why).with_next_step(
-                "use a file that `mintmark audit tail --from 0 -o json` or an audit sink of a server wrote, in UTF-8",
+                "use a UTF-8 file written by `mintmark audit tail --from 0 -o json` or by a server's audit sink",
             )
         };
         let line = line.map_err(|error| wrong(&error))?;
@@ -106,7 +106,7 @@ fn observe_file(
         observe(&event);
     }
     if !seen {
-        print_note(&format!("{name} has no leaf of an audit log"));
+        print_note(&format!("{name} contains no audit events"));
     }
     Ok(())
 }

@@ -124,7 +124,8 @@ async fn add_bundle_and_config(
         files.insert("server.toml".to_owned(), shown.into_bytes());
     } else if !context.output.is_machine_readable() {
         print_note(
-            "No configuration was found here, so the file has none. Add it with --config FILE.",
+            "No configuration was found on this machine, so the export does not include one. Add it with \
+             --config FILE.",
         );
     }
     Ok(())

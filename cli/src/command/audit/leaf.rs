@@ -54,8 +54,8 @@ fn line(leaf: &wire::Leaf) -> String {
     }
     if !leaf.erased_sha256.is_empty() {
         line.push_str(match leaf.action.as_str() {
-            LOST_LEAF_ACTION => "(lost on all disks; the log keeps the hash)",
-            _ => "(its time is over; the log keeps the hash)",
+            LOST_LEAF_ACTION => "(lost on all servers; only the hash remains)",
+            _ => "(retention expired; only the hash remains)",
         });
         return line;
     }

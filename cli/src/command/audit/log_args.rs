@@ -56,9 +56,9 @@ impl LogKeyArgs {
     /// Parses `--vkey`, for cases with no other trusted source for the key.
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
-            let what = "checking this takes the public key of the log";
+            let what = "verification requires the log's public key";
             Failure::new("MM-3503", Exit::Usage, what).with_next_step(
-                "give it with --vkey KEY; the operator of the cluster gets it from `mintmark audit verify`",
+                "pass it with --vkey KEY; the cluster's operator can get it from `mintmark audit verify`",
             )
         })
     }

@@ -30,7 +30,7 @@ pub async fn run(args: ProveArgs, context: &Context) -> Result<(), Failure> {
     let proof = prove_svid(&source, &verifier, &svid, context.now()).await?;
     context.output.print_raw(&proof.to_string())?;
     print_note(&format!(
-        "Whoever has this proof can check it with the public key of the log: mintmark audit verify FILE --vkey '{verifier}'"
+        "Anyone can verify this proof with the log's public key: mintmark audit verify FILE --vkey '{verifier}'"
     ));
     Ok(())
 }

@@ -61,7 +61,7 @@ fn action(text: &str) -> Result<String, String> {
     if is_action_pattern(text) {
         return Ok(text.to_owned());
     }
-    Err("write an action such as entry.create, or entry.*".to_owned())
+    Err("expected an action such as entry.create, or entry.*".to_owned())
 }
 
 /// A serial number without leading zeros.
@@ -72,7 +72,7 @@ impl Serial {
     fn parse(text: &str) -> Result<Self, &'static str> {
         parse_serial(text)
             .map(Self)
-            .ok_or("write a serial number in hexadecimal")
+            .ok_or("expected a hexadecimal serial number")
     }
 }
 
@@ -166,5 +166,5 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
 }
 
 pub fn note_full_scan() {
-    print_note("this server has no search index yet, so all its leaves are read");
+    print_note("this server has no search index yet, so the entire log is scanned");
 }

@@ -99,7 +99,7 @@ async fn verify_offline(
         }
         let evidence = Evidence::open(path, &content)?;
         if !evidence.belongs_to_log(&verifier) {
-            let what = format!("{url_or_path} names another log or key");
+            let what = format!("{url_or_path} refers to a different log or key");
             return Err(tampered_log_error(what));
         }
         let incident = evidence.incident_document();
@@ -112,7 +112,7 @@ async fn verify_offline(
     if let Some(file) = &args.svid {
         let what = format!("{} can only be compared with a proof", file.display());
         return Err(Failure::new("MM-3508", Exit::Usage, what).with_next_step(
-            "find its leaf with `mintmark audit prove SVID --source DIR --vkey KEY`",
+            "find its audit event with `mintmark audit prove SVID --source DIR --vkey KEY`",
         ));
     }
     let options = VerifyOptions {
@@ -144,11 +144,10 @@ fn print_server_log(
     consistency: Consistency,
     context: &Context,
 ) -> Result<(), Failure> {
-    let mut verified = format!("{} leaves, each at its place", log.leaves);
+    let mut verified = format!("{} leaves, all in order", log.leaves);
     if log.only_hashes > 0 {
         let (erased, lost) = (log.only_hashes - log.lost, log.lost);
-        verified =
-            format!("{verified}; only the hash is left of {erased} erased and {lost} lost ones");
+        verified = format!("{verified}; only hashes remain for {erased} erased and {lost} lost");
     }
     let record = record! {
         "valid": true;
@@ -160,7 +159,7 @@ fn print_server_log(
         "lost": log.lost;
         "root": hex::encode(log.root) => label("root");
         "checkpoint_size": log.checkpoint_size;
-        _: format!("signed at {} leaves, signature and root agree", log.checkpoint_size) => label("checkpoint");
+        _: format!("signed at {} leaves, signature and root match", log.checkpoint_size) => label("checkpoint");
         "consistency": consistency;
         _: log.vkey => label("key");
     };
@@ -170,11 +169,11 @@ fn print_server_log(
         return Ok(());
     }
     if consistency == Consistency::Local {
-        print_note("This is what one server has. Others may have more leaves.");
+        print_note("This is one server's copy of the log. Other servers may have more events.");
     }
     if !log.vkey_given {
         print_note(
-            "This key came from the server itself. Keep it, and pass it next time: --vkey KEY.",
+            "This key came from the server itself. Save it, and pass it next time with --vkey KEY.",
         );
     }
     Ok(())
@@ -201,7 +200,7 @@ fn print_proof(proof: VerifiedProof, args: &VerifyArgs, context: &Context) -> Re
     let record = record.and(describe_cosigners(proof.witnesses.as_deref()));
     context.output.print_record(&record)?;
     if args.svid.is_none() && !context.output.is_machine_readable() {
-        print_note("The proof is right. To check that it is about the SVID you have: --svid FILE.");
+        print_note("The proof is valid. To check that it matches your SVID, add --svid FILE.");
     }
     Ok(())
 }
@@ -209,9 +208,9 @@ fn print_proof(proof: VerifiedProof, args: &VerifyArgs, context: &Context) -> Re
 /// Prints the result, or only a note if the events themselves were printed.
 fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), Failure> {
     let what = if log.with_leaves || log.checked == 0 {
-        "leaves, each at its place"
+        "leaves, all in order"
     } else {
-        "hashes of leaves; the leaves themselves are not there"
+        "leaf hashes; the events themselves are not included"
     };
     let mut checked = match log.from {
         0 => format!("{} {what}", log.checked),
@@ -219,7 +218,7 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
     };
     if log.with_leaves && log.only_hashes > 0 {
         checked = format!(
-            "{checked}; for {} of them only the hash is left, so their time and type cannot be checked",
+            "{checked}; only hashes remain for {} of them, so their time and type cannot be verified",
             log.only_hashes
         );
     }
@@ -227,9 +226,7 @@ fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), 
         print_note(&format!("verified: {checked}"));
         return Ok(());
     }
-    let incident = log
-        .incident
-        .then_some("its text is the one that the log vouches for");
+    let incident = log.incident.then_some("its text matches the audit log");
     let record = record! {
         "valid": true;
         "origin": log.checkpoint.origin => label("log");

@@ -55,21 +55,21 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
         .print_records(held.iter().map(describe), "SVIDs")?;
     if held.iter().any(|one| one.holder == ANONYMOUS_ACTOR) {
         print_note(
-            "Nobody with an SVID of their own held it: it was issued for a token, such as that of a CI job. `mintmark audit list \
-             --action token.exchange` shows whose.",
+            "It was issued in exchange for a token, such as a CI job's, and not to the holder of an SVID. Run \
+             `mintmark audit list --action token.exchange` to see whose token it was.",
         );
     }
     if held.is_empty() && !is_named(client.clone(), &wanted, consistency).await? {
         print_note(&format!(
-            "The log does not name {wanted} at all. `mintmark entry list` shows the IDs that there are."
+            "{wanted} does not appear in the audit log. Run `mintmark entry list` to see the registered IDs."
         ));
         let channel = context.args.connect_server(&context.host).await?;
         warn_about_foreign_ids(channel, &[Some(&wanted)]).await;
     }
     if may_be_incomplete(client, at, consistency).await? {
         print_note(
-            "Some leaves from the 30 days before that time have been erased or lost, so an SVID that was issued then may be missing here. Look \
-             for it in an older copy or export of the log.",
+            "Some events from the preceding 30 days have been erased or lost, so SVIDs issued in that period may \
+             be missing. Check an older copy or export of the log.",
         );
     }
     if at > now {

@@ -93,7 +93,7 @@ pub async fn run(
             order: order.into(),
         };
         let call = async |asked| client.control_replacement(asked).await;
-        let answer = send_with_approval(context, "change the rotation", asked, call).await?;
+        let answer = send_with_approval(context, "update the rotation", asked, call).await?;
         answer.replacement.ok_or_else(malformed)?
     } else {
         start(client, &args, context).await?
@@ -124,7 +124,7 @@ async fn start(
     let sent = send_with_approval_status(context, "rotate the authorities", asked, call).await;
     let (answer, was_approved) = sent?;
     if !answer.started && !was_approved {
-        print_note("this rotation was started before; here is its progress");
+        print_note("this rotation is already in progress; showing its status");
     }
     answer.replacement.ok_or_else(malformed)
 }
@@ -137,8 +137,8 @@ async fn status(client: &mut ClusterClient<Channel>) -> Result<Option<wire::Repl
 /// Polls any reachable server until the rotation ends.
 async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure> {
     print_note(
-        "Ctrl-C ends only this command. The rotation continues: follow it with `mintmark authority rotate --status`, end it\n\
-         with `mintmark authority rotate --abort`",
+        "Ctrl-C stops only this command. The rotation continues: follow it with `mintmark authority rotate \
+         --status`, or abort it\nwith `mintmark authority rotate --abort`",
     );
     let started = first.started_at_ms;
     let (mut now, mut failures) = (first, 0);
@@ -162,8 +162,8 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
             Err(_) if failures < FAILURES_MAX => failures += 1,
             Err(failure) => {
                 let what = "no server reports the rotation's progress";
-                let next = "the cluster continues it when most of its servers run: see `mintmark cluster status`, \
-                            then `mintmark authority rotate --status`";
+                let next = "the rotation resumes when the cluster has a quorum: see `mintmark cluster status`, \
+                     then `mintmark authority rotate --status`";
                 return Err(
                     Failure::new(SERVERS_UNREACHABLE_CODE, Exit::Unavailable, what)
                         .with_reason(failure.reason())
@@ -188,12 +188,12 @@ fn ended_otherwise(how: &str) -> Failure {
 }
 
 fn nothing_yet() -> Failure {
-    let what = "no authorities were rotated by command yet";
+    let what = "no manual rotation has been started yet";
     Failure::new("MM-3542", Exit::NotFound, what)
 }
 
 fn malformed() -> Failure {
-    invalid_response_error("the server's response has no rotation")
+    invalid_response_error("the server's response contains no rotation")
 }
 
 /// Returns the unreachable servers that a running rotation waits for.
@@ -241,11 +241,14 @@ async fn show(replacement: &wire::Replacement, context: &Context) -> Result<(), 
             "start {name}. Only if it is permanently lost, remove it: `mintmark cluster remove {node_id}`"
         );
         let names = blocked_by.join(", ");
-        (Some(format!("unknown: no answer from {names}")), next)
+        (Some(format!("unknown: no response from {names}")), next)
     } else {
         let end = parts.map(|part| part.expected_by_ms).max();
         let end = end.filter(|_| state == "running").map(format_unix_millis);
-        (end.map(|end| format!("to end by {end}")), next(replacement))
+        (
+            end.map(|end| format!("to finish by {end}")),
+            next(replacement),
+        )
     };
     let outlook = record! {
         _: expected => optional_label("expected");
@@ -286,17 +289,17 @@ fn doing(part: &Part, replacement: &wire::Replacement) -> String {
     }
     let done = format!("{} of {} agents", part.agents_done, part.agents);
     let what = match part.phase() {
-        Phase::Prepare => "prepare: a new authority is being made".to_owned(),
-        Phase::Activate => format!("activate: {done} know the new authority"),
+        Phase::Prepare => "prepare: creating a new authority".to_owned(),
+        Phase::Activate => format!("activate: {done} trust the new authority"),
         Phase::Taint if part.kind() == AuthorityKind::X509 => {
-            format!("taint: {done} have replaced what the old authority signed")
+            format!("taint: {done} have renewed the old authority's SVIDs")
         }
         Phase::Taint => format!(
-            "taint: the last token of the old authority expires at {}",
+            "taint: the old authority's last token expires at {}",
             format_unix_millis(part.expected_by_ms)
         ),
-        Phase::Done if replacement.keep_old => "done: a new authority signs".to_owned(),
-        Phase::Done => "done: the old authority is out of use".to_owned(),
+        Phase::Done if replacement.keep_old => "done: the new authority is active".to_owned(),
+        Phase::Done => "done: the old authority is no longer in use".to_owned(),
         Phase::Unspecified => "unknown".to_owned(),
     };
     if part.waiting_for.is_empty() {
@@ -315,21 +318,21 @@ fn next(replacement: &wire::Replacement) -> String {
     let is_tainted = parts.any(|part| part.phase() == Phase::Taint);
     match state_name(replacement) {
         "running" => "follow it with `mintmark authority rotate --status --wait`",
-        "paused" => "continue with the command that started it, or end it with `mintmark authority rotate --abort`",
+        "paused" => "resume it with the command that started it, or abort it with `mintmark authority rotate --abort`",
         "aborted" if is_tainted => {
-            "an old authority that is tainted stays so: agents keep renewing the SVIDs it signed. It leaves the bundle when\n\
-             the last of that has expired, or when you revoke it: see `mintmark authority list`"
+            "a tainted authority stays tainted: agents continue to renew the SVIDs it signed. It is removed from \
+             the bundle when\nthe last of them expires, or when you revoke it: see `mintmark authority list`"
         }
         "aborted" => {
-            "the old authorities keep signing. A new one that was prepared takes over at the usual time: see\n\
-             `mintmark authority list`"
+            "the old authorities stay active. Any prepared authority is activated on the normal schedule: \
+             see\n`mintmark authority list`"
         }
         _ if replacement.keep_old => {
-            "the old authorities leave the bundle when everything that they signed has expired"
+            "the old authorities are removed from the bundle when all of their SVIDs have expired"
         }
         _ => {
-            "replace copies of the bundle that are kept elsewhere with the output of `mintmark bundle show`, and mint\n\
-             SVIDs again that you minted yourself"
+            "replace external copies of the bundle with the output of `mintmark bundle show`, and reissue\nany \
+             SVIDs that you minted manually"
         }
     }
     .to_owned()

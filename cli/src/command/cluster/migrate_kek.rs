@@ -90,7 +90,7 @@ fn progress(member: &Member, requested_at_ms: i64, to_key_services: bool) -> Pro
         .and_then(|health| health.kek.as_ref());
     match kek.filter(|kek| kek.migration_at_ms >= requested_at_ms) {
         None if member.silent => {
-            Progress::Failed("it is unreachable, and migrates when it returns".to_owned())
+            Progress::Failed("it is unreachable, and will migrate when it reconnects".to_owned())
         }
         None => Progress::Waiting,
         Some(kek) if !kek.migration_error.is_empty() => {
@@ -122,7 +122,9 @@ fn report(members: &[Member], to_key_services: bool, context: &Context) -> Resul
         record! { "node_id": member.node_id; "name": member.name; "kek_services": service_names(member) }
     };
     let next = match to_key_services {
-        true => "no local key opens the vaults any more: delete the old key files and passphrases",
+        true => {
+            "the local keys no longer unseal the vaults: delete the old key files and passphrases"
+        }
         false => "remove `kek.services` from each server's configuration",
     };
     context.output.print_record(&record! {

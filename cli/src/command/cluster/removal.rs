@@ -54,8 +54,8 @@ pub async fn run(
     let removed = send_with_approval(context, "remove the server", asked, call).await?;
     let update_pins = (!removed.pinned_agents.is_empty()).then(|| {
         format!(
-            "these agents pin the trust-domain key. Once `mintmark cluster status` shows another `join pin`, \
-             write that into their configurations, as trust_domain_key:\n{}",
+            "these agents pin the trust-domain key. Once `mintmark cluster status` shows a new `join pin`, set \
+             it as trust_domain_key in their configurations:\n{}",
             removed.pinned_agents.join("\n")
         )
     });
@@ -76,20 +76,24 @@ fn quorum_warning(voters: u32) -> Option<&'static str> {
         1 => Some(
             "one voting server: if it fails, the cluster stops. Add another: `mintmark token server`",
         ),
-        2 => Some("two voting servers, and both have to run. Add another: `mintmark token server`"),
+        2 => Some(
+            "two voting servers: if either fails, the cluster stops. Add another: `mintmark token server`",
+        ),
         _ => None,
     }
 }
 
 fn outlook(removed: &RemoveServerResponse, compromised: bool) -> &'static str {
     match (removed.has_left, compromised) {
-        (true, true) => "replace everything that it could sign: `mintmark authority rotate --wait`",
+        (true, true) => {
+            "rotate all authorities that it had access to: `mintmark authority rotate --wait`"
+        }
         (true, false) => {
-            "it has left, and the cluster replaces its authorities: see `mintmark authority list`. One from an offline \
-             CA keeps signing until you import a successor"
+            "it was removed, and the cluster is rotating its authorities: see `mintmark authority list`. An \
+             authority from an offline CA stays active until you import a successor"
         }
         (false, _) => {
-            "it leaves as soon as most of the other servers answer: see `mintmark cluster status`"
+            "it will be removed once a majority of the other servers is reachable: see `mintmark cluster status`"
         }
     }
 }

@@ -83,7 +83,7 @@ impl std::str::FromStr for JwtKeyArg {
             "" | "off" | "none" => JwtKey::ShortLived,
             "es256" => JwtKey::Es256,
             "rs256" => JwtKey::Rs256,
-            _ => return Err("write es256, rs256 or an empty string"),
+            _ => return Err("expected es256, rs256 or an empty string"),
         }))
     }
 }
@@ -217,13 +217,13 @@ pub async fn run(
     let operation = if only_shows {
         "read the settings"
     } else {
-        "change the settings"
+        "update the settings"
     };
     let call = async |asked| client.change_settings(asked).await;
     let answer = send_with_approval_status(context, operation, asked, call).await;
     let (answer, was_approved) = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.with_next_step(
-            "repeat the command with values that fit; it can change several settings at once",
+            "rerun the command with compatible values; it can change several settings at once",
         ),
         _ => failure,
     })?;
@@ -233,7 +233,7 @@ pub async fn run(
     );
     let changed = diff_settings(&before, &after);
     if changed.is_empty() && !only_shows && !was_approved {
-        print_note("nothing changed: the settings have these values already");
+        print_note("nothing changed: the settings already have these values");
     }
     for warning in new_issuer_warnings(&before.jwt_issuer, &after.jwt_issuer) {
         print_note(&format!("warning: {warning}"));
@@ -254,8 +254,8 @@ pub fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     if before != after && !before.is_empty() {
         warnings.push(format!(
-            "services that trust {before} refuse new tokens from now on. Change the issuer there, or change it back: \
-             mintmark cluster settings --jwt-issuer {before}"
+            "services that trust {before} will reject new tokens. Update the issuer in those services, or revert \
+             it: mintmark cluster settings --jwt-issuer {before}"
         ));
     }
     if let Err(problem) = check_issuer(after)
@@ -263,7 +263,7 @@ pub fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
         && !after.is_empty()
     {
         warnings.push(format!(
-            "the issuer {problem}, so some services outside will not trust it"
+            "the issuer {problem}, so some external services will not trust it"
         ));
     }
     warnings

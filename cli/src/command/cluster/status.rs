@@ -107,8 +107,8 @@ fn backup_line(status: &wire::Status) -> String {
 
 fn hold_line(since: &str) -> String {
     format!(
-        "nothing since {since}: agents remember a later state than the servers have. If an older copy of the servers' \
-         data was restored on purpose, run `mintmark cluster confirm-restore --audit FILE`"
+        "nothing since {since}: agents have seen a newer state than the servers have. If you intentionally \
+         restored an older copy of the servers' data, run `mintmark cluster confirm-restore --audit FILE`"
     )
 }
 
@@ -144,15 +144,13 @@ fn member_line(member: &wire::Member, leader: u64, commit: &CommitOutcome) -> St
 
 fn vault_line(status: &wire::Status) -> String {
     let is_open = if status.sealed {
-        "sealed: this server does not issue"
+        "sealed: this server cannot issue SVIDs"
     } else {
         "open"
     };
     if status.data_key_outdated {
         // The key is not replaced until an upgrade is finished.
-        return format!(
-            "{is_open}; a server that was removed has had its data key, which is to be replaced"
-        );
+        return format!("{is_open}; a removed server had its data key, so key rotation is pending");
     }
     is_open.to_owned()
 }
@@ -165,7 +163,7 @@ fn trust_domain_key_line(status: &wire::Status) -> Option<String> {
             return "is being replaced".to_owned();
         }
         format!(
-            "is being replaced, as soon as these servers answer: {}",
+            "will be replaced once these servers are reachable: {}",
             waits_for.join(", ")
         )
     })
@@ -178,9 +176,9 @@ fn split_line(status: &wire::Status) -> Option<String> {
         name, api_address, ..
     } = part;
     let what = if part.epoch > status.epoch {
-        "has gone on without this server, so this one has to be stopped"
+        "has continued without this server, so stop this server"
     } else {
-        "runs although this cluster went on without it, so that one has to be stopped"
+        "is still running although this cluster continued without it, so stop that server"
     };
     Some(format!(
         "{name} at {api_address} {what}: see `mintmark doctor`"
@@ -192,12 +190,12 @@ fn upgrade_line(status: &wire::Status) -> Option<String> {
     match UpgradeProgress::from_status(status) {
         UpgradeProgress::Finished => None,
         UpgradeProgress::ReadyForFormatVersion(format) => Some(format!(
-            "every server can read format {format}; the cluster changes to it from {} within a day, or now with `mintmark \
-             cluster finish-upgrade`",
+            "all servers support format {format}; the cluster upgrades from format {} within a day, or \
+             immediately with `mintmark cluster finish-upgrade`",
             status.format
         )),
         UpgradeProgress::WaitingForServers(servers) => Some(format!(
-            "waits for {}: upgrade them, and start those that are down",
+            "waiting for {}: upgrade them, and start any that are down",
             servers.join(", ")
         )),
     }
@@ -210,17 +208,17 @@ fn clock_line(status: &wire::Status) -> String {
         status.clock, status.clock_offset_ms
     );
     if status.clock == "skewed" {
-        line.push_str("; this server neither leads nor issues");
+        line.push_str("; this server cannot lead or issue SVIDs");
     }
     if status.cluster_time_ahead_ms > 5_000 {
         let seconds = status.cluster_time_ahead_ms / 1_000;
         line.push_str(&format!(
-            "; the cluster's time is {seconds} s ahead, and no server issues until the clocks have caught up"
+            "; the cluster's time is {seconds} s ahead, so issuance is paused until the clocks catch up"
         ));
     }
     if status.differing_members > 0 {
         line.push_str(&format!(
-            "; the state of {} members differs from this one's",
+            "; the state of {} members differs from this server's",
             status.differing_members
         ));
     }

@@ -82,15 +82,16 @@ fn print(found: wire::Witnesses, context: &Context) -> Result<(), Failure> {
         duration(settings.grace_seconds),
     );
     let (mode, effect) = match settings.mode() {
-        WitnessMode::Off => ("off", "no witness is asked".to_owned()),
+        WitnessMode::Off => ("off", "no witnesses are contacted".to_owned()),
         WitnessMode::Observe => (
             "observe",
-            format!("operators are told when there is no quorum for {limit}"),
+            format!("operators are alerted if there is no quorum for {limit}"),
         ),
         WitnessMode::Strict => (
             "strict",
             format!(
-                "without a quorum for {limit}, new identities are refused; {grace} later, renewals too"
+                "after {limit} without a quorum, new identities are refused; {grace} later, renewals are refused \
+                 too"
             ),
         ),
     };
@@ -126,7 +127,7 @@ fn print(found: wire::Witnesses, context: &Context) -> Result<(), Failure> {
         "witnesses": Vec::from_iter(witnesses);
     })?;
     if !is_on && !context.output.is_machine_readable() {
-        print_note("Witnesses need the key of the log. To enable them: --policy FILE");
+        print_note("Witnesses need the log's public key. To enable them, use --policy FILE");
     }
     Ok(())
 }
@@ -145,14 +146,15 @@ pub async fn run(
         grace_seconds: args.grace.map(|grace| grace.0.into()),
     };
     let operation = match asked == wire::ChangeWitnessesRequest::default() {
-        true => "read the state of the witnesses",
-        false => "change the witnesses",
+        true => "get the witness status",
+        false => "update the witnesses",
     };
     let call = async |asked| client.change_witnesses(asked).await;
     let answer = send_with_approval(context, operation, asked, call).await;
     let answer = answer.map_err(|failure| match failure.exit() {
         Exit::Usage => failure.with_next_step(
-            "docs/guides/audit.md shows a policy; `mintmark witness run` prints the line of a witness",
+            "see docs/guides/audit.md for an example policy; `mintmark witness run` prints a witness's policy \
+             line",
         ),
         _ => failure,
     })?;

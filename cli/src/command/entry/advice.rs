@@ -18,7 +18,7 @@ pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure
     check_selectors(entry)?;
     let id = &entry.spiffe_id;
     if let Some(why) = entry.expires_at.describe_problem(now) {
-        let what = format!("the entry for {id} would never be in force");
+        let what = format!("the entry for {id} would never take effect");
         return Err(Failure::new("MM-3206", Exit::Usage, what).with_reason(why));
     }
     Ok(())
@@ -43,7 +43,7 @@ pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
         }
     };
     let what = format!(
-        "no process has the {which} of the entry for {}",
+        "no process can match the {which} of the entry for {}",
         entry.spiffe_id
     );
     Err(Failure::new("MM-3202", Exit::Usage, what)
@@ -95,8 +95,8 @@ fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     let foreigners = Vec::from_iter(foreigners).join(", ");
     (count > 0).then(|| {
         format!(
-            "warning: only SPIRE's agents can serve entries with the selectors {foreigners} ({count} of {}): Mintmark's agents \
-             do not give these",
+            "warning: only SPIRE agents can serve entries with the selectors {foreigners} ({count} of {}): \
+             Mintmark agents do not support them",
             entries.len()
         )
     })

@@ -234,7 +234,7 @@ impl EntryFilesArgs {
         changes::check_no_duplicates(&wanted)?;
         if wanted.is_empty() && self.prune {
             let what =
-                "the files have no entries, and --prune would delete all that the cluster has";
+                "the files contain no entries, so --prune would delete every entry in the cluster";
             return Err(Failure::new("MM-3208", Exit::Usage, what));
         }
         let all = wire::list_entries_request::Filter::default();
@@ -267,20 +267,18 @@ impl EntryFilesArgs {
 pub fn check_changes(changes: &EntryChanges, context: &Context) -> Result<(), Failure> {
     for entry in &changes.expired {
         let id = &entry.spiffe_id;
-        print_note(&format!(
-            "the entry for {id} has expired, so it is left out"
-        ));
+        print_note(&format!("the entry for {id} has expired, so it is skipped"));
     }
     let gone = changes.create.iter().filter(|one| one.revision > 0).count();
     match gone {
         0 => {}
         1 => print_note(
-            "warning: one entry of the files has a `revision`, and the cluster does not have it: it is created again, even if \
-                 it was deleted",
+            "warning: one entry in the files has a `revision` but does not exist in the cluster: it is \
+             recreated, even if it was deleted",
         ),
         _ => print_note(&format!(
-            "warning: {gone} entries of the files have a `revision`, and the cluster does not have them: they are created \
-                 again, even if they were deleted"
+            "warning: {gone} entries in the files have a `revision` but do not exist in the cluster: they are \
+             recreated, even if they were deleted"
         )),
     }
     for one in &changes.create {
@@ -313,9 +311,9 @@ fn files(path: &Path, context: &Context) -> Result<Vec<PathBuf>, Failure> {
         .map(|name| path.join(name))
         .collect();
     if found.is_empty() {
-        let what = format!("{} has no YAML or JSON file", path.display());
+        let what = format!("{} contains no YAML or JSON file", path.display());
         return Err(Failure::new("MM-3003", Exit::Usage, what).with_next_step(
-            "give the directory that has the files; subdirectories are not searched",
+            "specify the directory that contains the files; subdirectories are not searched",
         ));
     }
     Ok(found)
@@ -423,11 +421,13 @@ pub fn describe_kept(kept: &[EntryDocument]) -> Option<String> {
     let (stay, have_them) = match kept.len() {
         0 => return None,
         1 => (
-            "one entry that is not in the files stays, and gives the same identity".to_owned(),
+            "one entry that is not in the files remains, and grants the same identity".to_owned(),
             "have it",
         ),
         count => (
-            format!("{count} entries that are not in the files stay, and give the same identities"),
+            format!(
+                "{count} entries that are not in the files remain, and grant the same identities"
+            ),
             "have them",
         ),
     };
@@ -469,14 +469,14 @@ mod tests {
         assert_eq!(describe_kept(&[]), None);
         let one = describe_kept(&[entry("6f1c")]).unwrap();
         assert!(
-            one.contains("one entry that is not in the files stays"),
+            one.contains("one entry that is not in the files remains"),
             "{one}"
         );
         assert!(one.contains("below spiffe://a.test/node/old\n"), "{one}");
         assert!(one.ends_with(": mintmark entry delete 6f1c"), "{one}");
         let two = describe_kept(&[entry("6f1c"), entry("90ab")]).unwrap();
         assert!(
-            two.contains("2 entries that are not in the files stay,"),
+            two.contains("2 entries that are not in the files remain,"),
             "{two}"
         );
         assert!(two.ends_with(": mintmark entry delete 6f1c 90ab"), "{two}");

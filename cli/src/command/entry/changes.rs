@@ -127,16 +127,13 @@ pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failu
         let same_id = (!one.entry.id.is_empty()).then(|| ids.insert(&one.entry.id, one));
         let same_key = seen.insert(key(&one.entry), one);
         if let Some(other) = same_id.flatten().or(same_key) {
-            let what = format!(
-                "the entry for {} is in the files twice",
-                one.entry.spiffe_id
-            );
+            let what = format!("the entry for {} is declared twice", one.entry.spiffe_id);
             return Err(Failure::new("MM-3207", Exit::Usage, what)
                 .with_reason(format!(
                     "in {} and in {}",
                     other.source_file, one.source_file
                 ))
-                .with_next_step("keep one of them"));
+                .with_next_step("remove one of them"));
         }
     }
     Ok(())

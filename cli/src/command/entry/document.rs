@@ -205,7 +205,7 @@ impl EntryDocument {
             _: self.parent_id => wide("PARENT"), label("parent id");
             _: self.selector_texts() => column("SELECTORS"), label("selectors");
             // Users wonder why a new entry does not start at revision 1.
-            _: format!("{}, goes up with each change", self.revision) => label("revision");
+            _: format!("{}, increases with each change", self.revision) => label("revision");
             _: ttl(self.x509_svid_ttl) => wide("X509 TTL"), label("x509 ttl");
             _: ttl(self.jwt_svid_ttl) => wide("JWT TTL"), label("jwt ttl");
             _: self.revision => wide("REVISION");

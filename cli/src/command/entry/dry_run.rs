@@ -50,7 +50,7 @@ pub async fn check(
             Ok(response) => response.into_inner(),
             Err(status) if status.code() == Code::Unimplemented => {
                 print_note(
-                    "warning: this server is too old for dry runs, so the real run may refuse more",
+                    "warning: this server is too old to support dry runs, so the real run may reject more entries",
                 );
                 let refusals = changes.iter().map(|_| None).collect();
                 return Ok(DryRun { refusals, agents });

@@ -51,7 +51,7 @@ pub fn deserialize_ttl<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32
     }
 }
 
-const FRACTIONAL_TTL_ERROR: &str = "a lifetime must be in whole seconds";
+const FRACTIONAL_TTL_ERROR: &str = "a TTL must be a whole number of seconds";
 
 /// Converts a number such as `600.0` to whole seconds.
 fn whole_seconds(seconds: f64) -> Result<u32, String> {
@@ -93,7 +93,7 @@ impl<'de> Deserialize<'de> for ExpiryTime {
                     return Ok(Self(seconds));
                 }
                 if text.parse::<DurationText>().is_ok() {
-                    let what = "a file needs a time, such as 2027-01-31: a duration would begin anew each time";
+                    let what = "a file requires an absolute time, such as 2027-01-31: a duration would restart on each run";
                     return Err(D::Error::custom(what));
                 }
                 Err(D::Error::custom(error))
@@ -111,7 +111,7 @@ impl ExpiryTime {
         }
         if seconds > SECONDS_MAX {
             let meant = Timestamp::from_unix_millis(seconds);
-            return Some(format!("{seconds} is in milliseconds; write {meant}"));
+            return Some(format!("{seconds} is in milliseconds; use {meant}"));
         }
         let end = Timestamp::from_unix_secs(seconds);
         self.has_passed(now)

@@ -27,7 +27,8 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
         let longest = Duration::from_secs(entry.x509_svid_ttl.max(entry.jwt_svid_ttl).into());
         if entry.parent_id.contains(ISSUER_PATH_PREFIX) && longest > EXCHANGED_SVID_TTL_MAX {
             print_note(&format!(
-                "warning: SVIDs of {} will live at most {}, because they are issued for a token",
+                "warning: SVIDs for {} will be valid for at most {}, because they are issued in exchange for a \
+                 token",
                 entry.spiffe_id,
                 DurationText(EXCHANGED_SVID_TTL_MAX)
             ));
@@ -46,7 +47,7 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
             }
             if let Some(text) = shortened_ttl_warning(&policy, wish, given(&policy, Some(wish))) {
                 print_note(&format!(
-                    "warning: {kind}-SVIDs of {} {text}",
+                    "warning: {kind}-SVIDs for {} {text}",
                     entry.spiffe_id
                 ));
             }
@@ -62,8 +63,8 @@ pub fn shortened_ttl_warning(
 ) -> Option<String> {
     (granted_ttl < requested_ttl).then(|| {
         format!(
-            "will live {}, not {}: an authority lives {}, and an SVID at most a sixth of that; raise `ttl.ca` with \
-             `mintmark cluster settings` if they have to live longer",
+            "will be valid for {}, not {}: the CA TTL is {}, and an SVID is limited to a sixth of that; to allow \
+             longer TTLs, raise `ttl.ca` with `mintmark cluster settings`",
             DurationText(granted_ttl),
             DurationText(requested_ttl),
             DurationText(policy.ca),

@@ -91,12 +91,12 @@ fn by_parent(entries: &[EntryDocument]) -> BTreeMap<&str, &EntryDocument> {
 fn warning(parent: &str, names: &[String]) -> String {
     let advice = match meant(parent, names) {
         Some(name) if name == parent => {
-            "its agent is banned or offline, and `mintmark doctor` shows the next step".to_owned()
+            "its agent is banned or offline; run `mintmark doctor` for the next step".to_owned()
         }
         Some(name) => format!("did you mean {name}?"),
-        None => "see `mintmark agent list` for the names of those there are".to_owned(),
+        None => "see `mintmark agent list` for the existing agents".to_owned(),
     };
-    format!("warning: no agent serves entries below {parent} yet: {advice}")
+    format!("warning: no agent serves entries with the parent {parent} yet: {advice}")
 }
 
 /// Returns the node names that entries can use as their parent.

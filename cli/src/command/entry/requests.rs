@@ -217,8 +217,8 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
     if let Some(existing) = existing.filter(|_| refused.exit() == Exit::Conflict) {
         let id = &existing.id;
         return refused.with_next_step(format!(
-            "use that one, or change it with `mintmark entry update {id}` and the fields that differ; for files, \
-             `mintmark entry apply` does both"
+            "use the existing entry, or change it with `mintmark entry update {id}` and the fields that differ; \
+             for files, `mintmark entry apply` does both"
         ));
     }
     let is_for_tenants = refused.reason().contains("this needs role tenant in");
@@ -226,8 +226,9 @@ fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Fail
         return refused;
     }
     refused.with_next_step(
-        "with the role developer there, you can create an entry that ends within 24 hours: add `--expires-at 8h`, or \
-         `expires_at` in a file. For one that stays, ask an admin for the role tenant (`mintmark grant create`)",
+        "with the developer role in that scope, you can create an entry that expires within 24 hours: add \
+         `--expires-at 8h`, or `expires_at` in a file. For a permanent entry, ask an admin for the tenant role \
+         (`mintmark grant create`)",
     )
 }
 

@@ -42,11 +42,11 @@ pub fn stale(update: &EntryUpdate) -> Failure {
     );
     Failure::new("MM-3655", Exit::Conflict, what)
         .with_reason(format!(
-            "the file has revision {expected_revision} of entry {id}, and the cluster has {revision}"
+            "the file has revision {expected_revision} of entry {id}, but the cluster has {revision}"
         ))
         .with_next_step(format!(
-            "see what it is now with `mintmark entry show {id}`, and put into the file what should stay of it. Then write \
-             `revision: {revision}` there"
+            "review the current entry with `mintmark entry show {id}`, and merge the changes you want to keep \
+             into the file. Then set `revision: {revision}` in the file"
         ))
 }
 
@@ -58,7 +58,7 @@ pub fn too_many(kind: &str, count: usize, all: usize, allowed: Option<usize>) ->
         Failure::new("MM-3656", Exit::Usage, what)
             .with_reason("the files may be incomplete")
             .with_next_step(format!(
-                "look at the list with --dry-run. If it is right, add `--prune-max {count}`"
+                "review the list with --dry-run. If it is correct, add `--prune-max {count}`"
             ))
     })
 }

@@ -77,13 +77,16 @@ pub fn describe_unknown_field<S: AsRef<str>>(field: &str, known: &[S]) -> String
     let known: Vec<&str> = known.iter().map(AsRef::as_ref).collect();
     let is_entry = known.contains(&"spiffe_id");
     if KUBERNETES_OBJECT_KEYS.contains(&field) && (is_entry || known.contains(&"entries")) {
-        return format!("`{field}` belongs to an object for Kubernetes: use `kubectl apply -f`");
+        return format!("`{field}` is a field of a Kubernetes object: use `kubectl apply -f`");
     }
     let near = || closest_word(field, &known).map(manual_name);
     match usual_name(field, &known).or_else(near) {
-        Some(meant) => format!("there is no `{field}`: did you mean `{meant}`?"),
-        None if is_entry => format!("there is no `{field}`: an entry has {}", known.join(", ")),
-        None => format!("there is no `{field}`: the keys are {}", known.join(", ")),
+        Some(meant) => format!("unknown field `{field}`: did you mean `{meant}`?"),
+        None if is_entry => format!("unknown field `{field}`: an entry has {}", known.join(", ")),
+        None => format!(
+            "unknown field `{field}`: valid keys are {}",
+            known.join(", ")
+        ),
     }
 }
 
@@ -139,7 +142,7 @@ mod tests {
             let json = format!("{{\"entries\": [{{\"hint\": \"web\",\n\n\"{other}\": 1}}]}}");
             for text in [yaml, json] {
                 let refused = parse_entries("file", &text).unwrap_err().to_string();
-                let told = format!("line 3: there is no `{other}`: did you mean `{meant}`?");
+                let told = format!("line 3: unknown field `{other}`: did you mean `{meant}`?");
                 assert!(refused.contains(&told), "{refused}");
             }
         }
@@ -161,7 +164,7 @@ mod tests {
         assert!(refused.contains("kubectl apply"), "{refused}");
         let commented = "// exported today\n{\"hint\": \"web\"}";
         let refused = parse_entries("file", commented).unwrap_err().to_string();
-        assert!(refused.contains("JSON has no comments"), "{refused}");
+        assert!(refused.contains("not support comments"), "{refused}");
         let refused = parse_entries("file", "colour: red\n").unwrap_err();
         let refused = refused.to_string();
         assert!(

@@ -49,7 +49,7 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
             continue;
         };
         if name == "entry" && value.trim().is_empty() {
-            return Some(format!("line {number} says `entry:`; write `entries:`"));
+            return Some(format!("line {number} has `entry:`; use `entries:`"));
         }
         if name == "entries" {
             (indent, is_list) = (None, true);
@@ -65,14 +65,12 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
         match indent {
             _ if after_dash.is_some() => indent = Some(own),
             None if is_list => {
-                return Some(format!(
-                    "line {number} begins an entry of a list: write `- {name}:`"
-                ));
+                return Some(format!("line {number} starts a list item: use `- {name}:`"));
             }
             None => indent = Some(own),
             Some(others) if others != own => {
                 return Some(format!(
-                    "line {number} is indented by {own}, and the fields above by {others}"
+                    "line {number} is indented by {own}, but the preceding fields by {others}"
                 ));
             }
             Some(_) => {}
@@ -100,7 +98,7 @@ mod tests {
             (
                 "    selectors:",
                 "   selectors:",
-                "line 4 is indented by 3, and the fields above by 4",
+                "line 4 is indented by 3, but the preceding fields by 4",
             ),
             (
                 "    parent_id:",
@@ -117,12 +115,8 @@ mod tests {
                 "spiffe_id:",
                 "line 2 has no space after `spiffe_id:`",
             ),
-            ("entries:", "entry:", "line 1 says `entry:`"),
-            (
-                "- spiffe_id",
-                "spiffe_id",
-                "line 2 begins an entry of a list",
-            ),
+            ("entries:", "entry:", "line 1 has `entry:`"),
+            ("- spiffe_id", "spiffe_id", "line 2 starts a list item"),
         ] {
             let slip = find_yaml_mistake(&good.replacen(from, to, 1)).unwrap();
             assert!(slip.starts_with(says), "{slip}");

@@ -37,7 +37,7 @@ pub async fn run(target: Target, context: &Context) -> Result<(), Failure> {
     context
         .output
         .print_lines(&format_paths(&name, &response, limit))?;
-    print_note("Operators whose role covers a path can add to it: mintmark grant list");
+    print_note("Operators whose role covers a path can extend it: mintmark grant list");
     Ok(())
 }
 
@@ -74,7 +74,7 @@ fn format_paths(target: &str, response: &wire::ExplainAccessResponse, limit: usi
     }];
     if !response.privileges.is_empty() {
         let privileges = response.privileges.join(", ");
-        lines.push(format!("its holder reaches: {privileges}"));
+        lines.push(format!("its holder can access: {privileges}"));
     }
     for path in response.paths.iter().take(limit) {
         let mut steps = path.steps.iter();

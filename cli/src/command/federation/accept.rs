@@ -111,7 +111,7 @@ impl AcceptArgs {
         };
         let profile = EndpointProfile::parse(name, self.endpoint_id.as_deref());
         let profile = profile.map_err(|error| {
-            let what = "the endpoint of the other trust domain cannot be used";
+            let what = "cannot use the other trust domain's endpoint";
             Failure::new("MM-3661", Exit::Usage, what).with_cause(&error)
         })?;
         Ok(Some(BundleEndpoint { url, profile }))
@@ -127,7 +127,7 @@ impl AcceptArgs {
             let text = context.read_text(path)?;
             let parsed = parse_bundle(&self.trust_domain, &text);
             let (bundle, skipped_keys) = parsed.map_err(|problem| {
-                let what = format!("{} has no bundle that can be used", path.display());
+                let what = format!("{} contains no usable bundle", path.display());
                 Failure::new("MM-3662", Exit::Usage, what).with_reason(problem)
             })?;
             let source = path.display().to_string();
@@ -266,7 +266,7 @@ pub async fn update(
     with_bundle: bool,
     context: &Context,
 ) -> Result<(), Failure> {
-    let operation = format!("change the federation with {}", wanted.trust_domain);
+    let operation = format!("update the federation with {}", wanted.trust_domain);
     let asked = wire::BatchUpdateFederationRelationshipRequest {
         federation_relationships: vec![wanted],
         input_mask: Some(types::FederationRelationshipMask {

@@ -34,7 +34,7 @@ pub fn parse_invitation(
     text: &str,
     expected: &TrustDomain,
 ) -> Result<(BundleEndpoint, Option<Bundle>), String> {
-    const MALFORMED: &str = "it is not the unchanged output of `mintmark federation invite`";
+    const MALFORMED: &str = "it is not the unmodified output of `mintmark federation invite`";
     // No value contains whitespace.
     let words: Vec<String> = text.split_whitespace().map(unquote).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();

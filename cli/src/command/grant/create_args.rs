@@ -92,8 +92,12 @@ impl CreateArgs {
         let text = context.read_text(path)?;
         let place = path.display();
         let file: File = toml::from_str(&text).map_err(|error| {
-            Failure::new("MM-3601", Exit::Usage, format!("{place} has no grants"))
-                .with_cause(&error)
+            Failure::new(
+                "MM-3601",
+                Exit::Usage,
+                format!("{place} contains no grants"),
+            )
+            .with_cause(&error)
         })?;
         let grants = file.grant.into_iter().enumerate();
         let grants = grants.map(|(number, written)| {
@@ -120,7 +124,7 @@ impl GrantFileEntry {
         let scope = match self.scope {
             Some(scope) => scope,
             None if role.can_be_scoped() => {
-                return Err(format!("role {role} needs a scope, such as /acme"));
+                return Err(format!("role {role} requires a scope, such as /acme"));
             }
             None => Scope::whole_trust_domain(),
         };
@@ -140,7 +144,7 @@ impl GrantFileEntry {
 }
 
 fn malformed(why: &str) -> Failure {
-    Failure::new("MM-3600", Exit::Usage, "this cannot be granted").with_reason(why)
+    Failure::new("MM-3600", Exit::Usage, "the grant is invalid").with_reason(why)
 }
 
 #[cfg(test)]
@@ -195,7 +199,7 @@ mod tests {
         assert!(
             one("role = \"tenant\"")
                 .unwrap_err()
-                .contains("needs a scope")
+                .contains("requires a scope")
         );
         assert!(one("role = \"admin\"\nscope = \"/acme\"").is_err());
         assert!(one("role = \"tenant\"\nscope = \"/acme/\"").is_err());

@@ -27,7 +27,7 @@ impl FromStr for EndTime {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.parse() {
             Ok(ExpiryArg::At(ExpiryTime(..=0))) => Err(format!(
-                "{text:?} is not a time to end at: write 8h, 90d, 2027-01-31 or 2027-01-31T18:00:00Z"
+                "{text:?} is not a valid expiry: use 8h, 90d, 2027-01-31 or 2027-01-31T18:00:00Z"
             )),
             end => end.map(Self),
         }

@@ -66,11 +66,11 @@ impl Importer<'_> {
             report.record_skipped(format!("authority {name}"), *why);
         }
         for id in &missing.tainted {
-            let why = "SPIRE is withdrawing it, so nothing new is signed by it";
+            let why = "SPIRE is retiring it, so it signs no new SVIDs";
             report.record_skipped(format!("authority {id}"), why);
         }
         for key in &theirs.wit_authorities {
-            let why = "Mintmark has no WIT-SVIDs";
+            let why = "Mintmark does not support WIT-SVIDs";
             report.record_skipped(format!("authority {}", key.key_id), why);
         }
         report.unchanged += missing.known;
@@ -172,8 +172,9 @@ pub(super) fn check_trust_domain(bundle: &types::Bundle, own: &TrustDomain) -> R
     match certificates.find_map(|one| other_trust_domain_of(&one.asn1, own)) {
         None => Ok(()),
         Some(other) => {
-            let what =
-                format!("the bundle has an authority of {other}, and this cluster is of {own}");
+            let what = format!(
+                "the bundle contains an authority for {other}, but this cluster's trust domain is {own}"
+            );
             Err(Failure::new("MM-3791", Exit::Usage, what))
         }
     }
@@ -274,7 +275,7 @@ impl MissingAuthorities {
             Failure::new(
                 "MM-3790",
                 Exit::Usage,
-                "SPIRE's bundle has an unusable authority",
+                "SPIRE's bundle contains an unusable authority",
             )
             .with_cause(cause)
         };

@@ -89,7 +89,8 @@ impl Importer<'_> {
                 match endpoint.is_some() || self.has_same_keys(served.ok()).await? {
                     true => report.unchanged += 1,
                     false => report.record_conflict(format!(
-                        "bundle of {domain}: SPIRE has other keys; replace it with `mintmark federation accept {domain} --bundle FILE`"
+                        "bundle of {domain}: SPIRE has different keys; replace it with `mintmark federation \
+                         accept {domain} --bundle FILE`"
                     )),
                 }
                 continue;
@@ -101,8 +102,8 @@ impl Importer<'_> {
             }
             report.federations.push(domain.clone());
             report.notes.push(format!(
-                "SPIRE has no endpoint for the bundle of {domain}: name the endpoint with `mintmark federation accept`, \
-                 or this bundle becomes stale"
+                "SPIRE has no endpoint for the bundle of {domain}: set one with `mintmark federation accept`, or \
+                 this bundle will become stale"
             ));
         }
         Ok(())

@@ -54,7 +54,7 @@ impl ImportReport {
             false => context.output.print_lines(&self.text())?,
         }
         for (why, names) in &self.left_out {
-            print_note(&format!("not taken: {}\n  {why}", shortened(names)));
+            print_note(&format!("skipped: {}\n  {why}", shortened(names)));
         }
         for note in &self.notes {
             print_note(note);
@@ -91,11 +91,11 @@ impl ImportReport {
             ));
         }
         for what in &self.conflicts {
-            lines.push(format!("differs, stays as it is here  {what}"));
+            lines.push(format!("conflict, left unchanged  {what}"));
         }
         let left_out: usize = self.left_out.values().map(Vec::len).sum();
         lines.push(format!(
-            "{verb}: {added}, there already: {}, different: {}, not taken: {left_out}",
+            "{verb}: {added}, already present: {}, different: {}, skipped: {left_out}",
             self.unchanged,
             self.conflicts.len()
         ));
@@ -130,7 +130,7 @@ mod tests {
             "{text}"
         );
         assert!(
-            text.ends_with("added: 1, there already: 0, different: 0, not taken: 7"),
+            text.ends_with("added: 1, already present: 0, different: 0, skipped: 7"),
             "{text}"
         );
         let named = shortened(&report.left_out["it has expired"]);

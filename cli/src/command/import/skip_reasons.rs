@@ -28,19 +28,19 @@ pub fn entry_skip_reason(
 ) -> Option<String> {
     let id = match SpiffeId::parse(&entry.spiffe_id) {
         Ok(id) => id,
-        Err(error) => return Some(format!("its SPIFFE ID cannot be used: {error}")),
+        Err(error) => return Some(format!("invalid SPIFFE ID: {error}")),
     };
     let parent = match SpiffeId::parse(&entry.parent_id) {
         Ok(parent) => parent,
-        Err(error) => return Some(format!("its parent cannot be used: {error}")),
+        Err(error) => return Some(format!("invalid parent ID: {error}")),
     };
     if id.trust_domain() != domain || parent.trust_domain() != domain {
         return Some(format!(
-            "it is of another trust domain than this cluster, {domain}"
+            "it is not in this cluster's trust domain, {domain}"
         ));
     }
     if entry.downstream {
-        return Some("it is for a nested SPIRE server, which Mintmark does not have".to_owned());
+        return Some("it is for a nested SPIRE server, which Mintmark does not support".to_owned());
     }
     if entry.expires_at.has_passed(now) {
         return Some("it has expired".to_owned());
@@ -51,8 +51,8 @@ pub fn entry_skip_reason(
     let method = agent_method(&parent);
     if let Some(method) = method.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str())) {
         return Some(format!(
-            "its parent is an agent that attested by {method}, and will have another name here: register it below a name \
-             that you give to the machine with `mintmark token generate --spiffe-id ID`"
+            "its parent is an agent that attested with {method}, and will have a different ID here: assign the \
+             node a name with `mintmark token generate --spiffe-id ID`, and use that name as the parent"
         ));
     }
     check_selectors(entry)
@@ -73,8 +73,8 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
     let mut other = methods.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str()));
     other.next().map(|method| {
         format!(
-            "it names nodes that attested to SPIRE by {method}: when they move, give them the name with `mintmark token \
-             generate --spiffe-id ID`"
+            "it is an alias for nodes that attested to SPIRE with {method}: when you migrate them, assign the \
+             alias with `mintmark token generate --spiffe-id ID`"
         )
     })
 }
@@ -138,7 +138,7 @@ mod tests {
             ..entry("/web", "/node/a", web)
         };
         let cases = [
-            (foreign, "another trust domain"),
+            (foreign, "not in this cluster's trust domain"),
             (downstream, "nested"),
             (expired, "expired"),
             (entry("/node/a", "/spire/server", alias), "by join_token"),

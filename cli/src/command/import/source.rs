@@ -57,7 +57,7 @@ impl SpireRecords {
         match self.trust_domain.as_deref() {
             Some(theirs) if theirs != local_domain.as_str() => {
                 let what = format!(
-                    "the SPIRE server is of trust domain {theirs}, and this cluster of {local_domain}"
+                    "the SPIRE server's trust domain is {theirs}, but this cluster's is {local_domain}"
                 );
                 Err(Failure::new("MM-3791", Exit::Usage, what))
             }
@@ -79,8 +79,8 @@ impl SpireRecords {
         let bundles = self.bundles.iter();
         let mut of_own = bundles.filter(|bundle| bundle.trust_domain == own.as_str());
         if of_own.any(|bundle| Some(bundle) != first) {
-            let why = "only the first one is read: import each in a run of its own";
-            report.record_skipped(format!("further bundles of {own}"), why);
+            let why = "only the first one is read: import each one separately";
+            report.record_skipped(format!("additional bundles for {own}"), why);
         }
         for list in &self.incomplete_lists {
             let why = "the file ends with a `next_page_token`: export the remaining pages too";
@@ -108,7 +108,7 @@ impl SpireRecords {
                 return items.into_iter().try_for_each(|item| self.add(item, own));
             }
             Value::Object(fields) => fields,
-            other => return Err(format!("{other} is nothing that SPIRE's commands print")),
+            other => return Err(format!("{other} is not valid SPIRE command output")),
         };
         let lists = ["entries", "bundles", "federation_relationships"];
         if lists.iter().any(|name| fields.contains_key(*name)) {
@@ -131,7 +131,7 @@ impl SpireRecords {
                         self.relationships.extend(all.into_iter().map(Into::into));
                     }
                     "next_page_token" => {}
-                    other => return Err(format!("there is a field `{other}` beside a list")),
+                    other => return Err(format!("unexpected field `{other}` next to a list")),
                 }
             }
             return Ok(());
@@ -150,9 +150,7 @@ impl SpireRecords {
         } else {
             let names: Vec<_> = fields.keys().take(5).cloned().collect();
             let names = names.join(", ");
-            return Err(format!(
-                "an object with the fields [{names}] is nothing that can be imported"
-            ));
+            return Err(format!("cannot import an object with the fields [{names}]"));
         }
         Ok(())
     }
@@ -300,7 +298,7 @@ pub fn read_files(
 
 fn unreadable(path: &Path, why: String) -> Failure {
     let what = format!(
-        "{} is not what SPIRE's commands print with `-output json`",
+        "{} is not the output of a SPIRE command with `-output json`",
         path.display()
     );
     Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
@@ -334,8 +332,8 @@ pub async fn connect(
         Failure::new("MM-3021", Exit::Unavailable, what)
             .with_cause(&error)
             .with_next_step(
-                "run the command as root on the machine of the SPIRE server, and name the `socket_path` of its \
-                 configuration with --spire-socket",
+                "run the command as root on the SPIRE server's host, and pass its configured `socket_path` with \
+                 --spire-socket",
             )
     })?;
     if !is_trusted_user(uid, expected_uid, nix::unistd::geteuid().as_raw()) {
@@ -344,8 +342,8 @@ pub async fn connect(
             socket.display()
         );
         return Err(Failure::new("MM-3792", Exit::Denied, what).with_next_step(
-            "look up the user that your SPIRE server runs as, and pass its ID with --spire-uid; if that is another \
-             user, this socket is not SPIRE's",
+            "look up the user that your SPIRE server runs as, and pass its ID with --spire-uid; if the IDs \
+             differ, this socket does not belong to SPIRE",
         ));
     }
     let target = DialTarget::UnixOfUser(socket.to_owned(), uid);
@@ -506,7 +504,7 @@ mod tests {
         assert_eq!(omitted(document), ["keys[0] of SPIRE's bundle"]);
         assert_eq!(omitted(&[BUNDLE, BUNDLE].concat()), [""; 0]);
         let two = [BUNDLE, r#"{"keys":[]}"#].concat();
-        assert_eq!(omitted(&two), ["further bundles of example.org"]);
+        assert_eq!(omitted(&two), ["additional bundles for example.org"]);
         let page = r#"{"entries":[],"next_page_token":"7"}"#;
         assert_eq!(omitted(page), ["further entries"]);
         assert_eq!(omitted(&[page, ENTRIES].concat()), [""; 0]);

@@ -70,7 +70,11 @@ impl TokenRequest<'_> {
             .map_err(Err)?;
         let tokens = client.fetch_jwt(self.audience, self.spiffe_id).await;
         let first = tokens.map_err(Ok)?.into_iter().next();
-        first.ok_or_else(|| Ok(ClientError::NoIdentity("the agent gave none".to_owned())))
+        first.ok_or_else(|| {
+            Ok(ClientError::NoIdentity(
+                "the agent returned no token".to_owned(),
+            ))
+        })
     }
 
     /// Writes a token once, and returns it with its expiry.
@@ -151,7 +155,8 @@ pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) ->
             let what = "no user with this SPIFFE ID has delegated to this workload";
             Failure::new("MM-3417", Exit::Denied, what)
                 .with_cause(error)
-                .with_next_step("that person runs `mintmark delegation create`, with the SPIFFE ID of this workload and the same audience")
+                .with_next_step("ask that user to run `mintmark delegation create` with this workload's SPIFFE ID \
+                     and the same audience")
         }
         error => workload_api_failure(FETCH_OPERATION, error),
     }

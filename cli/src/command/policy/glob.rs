@@ -9,13 +9,13 @@ use regorus::Value;
 
 pub fn glob_match(arguments: &[Value]) -> anyhow::Result<Value> {
     let [Value::String(pattern), delimiters, Value::String(text)] = arguments else {
-        bail!("glob.match needs a string as its first and third argument");
+        bail!("glob.match requires strings as its first and third arguments");
     };
     let delimiters = match delimiters {
         Value::Null => String::new(),
         Value::Array(list) if list.is_empty() => ".".to_owned(),
         Value::Array(list) => list.iter().map(delimiter).collect::<anyhow::Result<_>>()?,
-        _ => bail!("glob.match needs an array of delimiters, or null"),
+        _ => bail!("glob.match requires an array of delimiters, or null"),
     };
     Ok(Value::from(compile(pattern, &delimiters)?.is_match(text)))
 }
@@ -23,13 +23,13 @@ pub fn glob_match(arguments: &[Value]) -> anyhow::Result<Value> {
 fn delimiter(value: &Value) -> anyhow::Result<&str> {
     match value {
         Value::String(text) if text.chars().count() == 1 => Ok(&**text),
-        _ => bail!("a delimiter of glob.match must be one character, not {value}"),
+        _ => bail!("a glob.match delimiter must be a single character, not {value}"),
     }
 }
 
 pub fn quote_meta(arguments: &[Value]) -> anyhow::Result<Value> {
     let [Value::String(text)] = arguments else {
-        bail!("glob.quote_meta needs a string");
+        bail!("glob.quote_meta requires a string");
     };
     let quote = |c: char| {
         r"*?\[]{}"

@@ -115,7 +115,9 @@ impl InputRef {
         let dotted = names.iter().find(|one| one.split('.').next() == Some(name));
         let hint = match (nested, dotted, closest_word(name, &names)) {
             (Some((outer, _)), ..) => format!("did you mean `{path}.{outer}.{name}`?"),
-            (_, Some(key), _) => format!("write a key with a dot as `{path}[\"{key}\"]`"),
+            (_, Some(key), _) => {
+                format!("to access a key that contains a dot, use `{path}[\"{key}\"]`")
+            }
             (.., Some(meant)) => format!("did you mean `{meant}`?"),
             _ if names.len() > 20 => {
                 "`mintmark audit list -o json` shows the fields of a change".to_owned()
@@ -173,7 +175,7 @@ impl InputRef {
             "selectors[_]" if !is_prefix => describe_problem(text),
             "actor" | "spiffe_id" | "parent_id" | "leads_to[_]" => {
                 let is_id = text.starts_with("spiffe://") || fits("spiffe://");
-                (!is_id).then(|| "write a full SPIFFE ID, starting with spiffe://".to_owned())
+                (!is_id).then(|| "use a full SPIFFE ID, starting with spiffe://".to_owned())
             }
             _ => None,
         }?;

@@ -421,7 +421,7 @@ impl Linter {
                 return None;
             }
             Known::Package => format!(
-                "there is no rule `{name}`{}",
+                "undefined rule `{name}`{}",
                 suggestion(name, &self.rule_names)
             ),
             Known::Constant(_) => return None,
@@ -496,7 +496,7 @@ impl Linter {
             self.report(
                 span,
                 Severity::Error,
-                Some(format!("there is no function `{name}`{hint}")),
+                Some(format!("unknown function `{name}`{hint}")),
             );
             return None;
         }

@@ -52,7 +52,7 @@ impl LoadedPolicy {
         match package.map_err(|error| error.to_string())?.as_str() {
             PACKAGE => Ok(Self { engine, now_ns }),
             other => Err(format!(
-                "its package has to be `mintmark`, and is `{}`",
+                "the package must be `mintmark`, not `{}`",
                 other.trim_start_matches("data.")
             )),
         }
@@ -88,7 +88,7 @@ fn judge_event(engine: &mut Engine, event: &PolicyEvent) -> Result<PolicyVerdict
     if deny.is_none() && approvals.is_none() {
         // Otherwise a misspelled rule would silently allow everything.
         return Err(format!(
-            "it has neither a rule `{DENY} contains …` nor `{APPROVALS} contains …`"
+            "it has no `{DENY} contains …` or `{APPROVALS} contains …` rule"
         ));
     }
     Ok(PolicyVerdict {
@@ -229,7 +229,10 @@ approvals contains 2 if payments
         for (policy, says) in [
             ("package mintmark\ndeny contains", "policy"),
             ("package other\ndeny contains \"x\" if false", "`other`"),
-            ("package mintmark\ndenied contains \"x\" if true", "neither"),
+            (
+                "package mintmark\ndenied contains \"x\" if true",
+                "has no `",
+            ),
             ("package mintmark\ndeny := true", "`deny`"),
             (
                 "package mintmark\napprovals contains \"two\"",

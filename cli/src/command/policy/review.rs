@@ -71,7 +71,7 @@ mod tests {
         for (condition, expected) in [
             (
                 "starts_with(input.action, \"e\")",
-                "line 2: there is no function `starts_with`; did you mean `startswith`?",
+                "line 2: unknown function `starts_with`; did you mean `startswith`?",
             ),
             ("http.send({})", "lists the built-in functions"),
             ("rand.intn(\"a\", 2) == 1", "`rand.intn`"),

@@ -91,10 +91,9 @@ pub fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = describe_request(&request.action, &request.changes);
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());
     lines.ok_or_else(|| {
-        let what = "this version does not know the requested action";
-        Failure::new("MM-3701", Exit::Usage, what).with_next_step(
-            "use the version that the servers run: `mintmark cluster status` shows it",
-        )
+        let what = "this version does not support the requested action";
+        Failure::new("MM-3701", Exit::Usage, what)
+            .with_next_step("use the same version as the servers: see `mintmark cluster status`")
     })
 }
 

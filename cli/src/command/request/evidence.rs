@@ -112,7 +112,7 @@ pub async fn export(id: &str, context: &Context) -> Result<(), Failure> {
 pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), Failure> {
     let text = context.read_text(file)?;
     let altered = |why: String| {
-        let what = format!("{} is not an approval as it was exported", file.display());
+        let what = format!("{} is not an unmodified approval export", file.display());
         Failure::new("MM-3705", Exit::Unhealthy, what).with_reason(why)
     };
     let exported: ExportedRequest =
@@ -120,7 +120,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     // Reject non-canonical encodings, but ignore line endings, which email may change.
     let written = serde_json::to_string_pretty(&exported);
     if !written.is_ok_and(|written| written.lines().eq(text.lines())) {
-        return Err(altered("its text was formatted or edited".to_owned()));
+        return Err(altered("its text was reformatted or edited".to_owned()));
     }
     let verified = exported.verify(vkey).map_err(altered)?;
     context.output.print_record(&record! {
@@ -134,8 +134,8 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     })?;
     if vkey.is_none() {
         print_note(
-            "The file itself names the key of the log. Compare it with the one that the cluster's operators publish, or pass that \
-             with --vkey",
+            "The log's public key came from the file itself. Compare it with the key that the cluster's \
+             operators publish, or pass that key with --vkey",
         );
     }
     Ok(())
@@ -155,9 +155,9 @@ impl ExportedRequest {
         }
         let log_key = vkey.map_or(self.log_key.as_str(), str::trim);
         let verifier = NoteVerifier::parse(log_key);
-        let verifier = verifier.map_err(|error| format!("the key of the log: {error}"))?;
+        let verifier = verifier.map_err(|error| format!("invalid log key: {error}"))?;
         if verifier.to_string() != self.log_key {
-            return Err("it names another key of the log".to_owned());
+            return Err("it specifies a different log key".to_owned());
         }
         let (cluster_id, action) = (decode_hex(&self.cluster_id)?, decode_hex(&self.action)?);
         let changes = decode_hex(&self.changes)?;
@@ -174,7 +174,7 @@ impl ExportedRequest {
             changes: &changes,
         };
         let words = describe_request(&action, &changes);
-        let words = words.ok_or("this version does not know the action")?;
+        let words = words.ok_or("this version does not support the action")?;
         let words = words.iter().map(|line| to_one_line(line)).collect();
         let action = statement.sha256();
         let mut approved_by = Vec::new();
@@ -189,14 +189,14 @@ impl ExportedRequest {
                     == (action.to_vec(), key, signature);
             if !is_of_log || approved_by.contains(&approval.operator) {
                 return Err(format!(
-                    "the log has another approval of {}",
+                    "the log contains a different approval from {}",
                     approval.operator
                 ));
             }
             approved_by.push(approval.operator.clone());
         }
         if approved_by.is_empty() {
-            return Err("nobody approved it".to_owned());
+            return Err("it has no approvals".to_owned());
         }
         Ok(VerifiedRequest {
             action: words,
@@ -209,7 +209,7 @@ impl ExportedRequest {
 /// Decodes lowercase hexadecimal only, so that the encoding is canonical.
 fn decode_hex(text: &str) -> Result<Vec<u8>, String> {
     if text.bytes().any(|digit| digit.is_ascii_uppercase()) {
-        return Err("hexadecimal digits must be in lower case".to_owned());
+        return Err("hexadecimal digits must be lowercase".to_owned());
     }
     hex::decode(text).map_err(|error| error.to_string())
 }
@@ -239,9 +239,9 @@ impl ExportedApproval {
     /// Verifies the proof and returns the leaf that binds the key to its operator.
     fn leaf(&self, verifier: &NoteVerifier) -> Result<Leaf, String> {
         let proof = self.proof.replace("\r\n", "\n").parse::<OfflineProof>();
-        let proof = proof.map_err(|error| format!("the proof cannot be read: {error}"))?;
+        let proof = proof.map_err(|error| format!("cannot parse the proof: {error}"))?;
         let verified = proof.verify(&leaf_hash(&proof.extra), verifier);
-        verified.map_err(|error| format!("the log does not have the approval: {error}"))?;
+        verified.map_err(|error| format!("the approval is not in the log: {error}"))?;
         Leaf::decode(&*proof.extra).map_err(|error| error.to_string())
     }
 }

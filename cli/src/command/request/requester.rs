@@ -28,7 +28,7 @@ async fn find_name(requester: &str, context: &Context) -> Option<String> {
     let channel = context.args.connect_server(&context.host).await.ok()?;
     let mut client = SignInClient::new(channel);
     let asked = client.list_names(ListNamesRequest {});
-    let answer = send_request("list the names of operators", asked).await;
+    let answer = send_request("list operator names", asked).await;
     let name = answer.ok()?.names.remove(&id)?;
     (!name.is_empty()).then(|| to_one_line(&name))
 }
@@ -39,7 +39,7 @@ pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Fail
         return failure;
     }
     let id = &request.id;
-    let others = format!("somebody else has to run `mintmark request approve {id}`");
+    let others = format!("another operator must run `mintmark request approve {id}`");
     failure.with_next_step(match request.emergency {
         true => others,
         false => format!("{others}. To withdraw the request, run `mintmark request deny {id}`"),
@@ -63,8 +63,8 @@ mod tests {
             failure.next_step().unwrap_or_default().to_owned()
         };
         let own = advice("MM-1340: you asked for this");
-        assert!(own.starts_with("somebody else has to run"), "{own}");
+        assert!(own.starts_with("another operator must run"), "{own}");
         let suspended = advice("MM-1341: suspended");
-        assert!(!suspended.contains("somebody else"), "{suspended}");
+        assert!(!suspended.contains("another operator"), "{suspended}");
     }
 }

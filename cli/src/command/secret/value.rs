@@ -56,7 +56,7 @@ impl SecretValueArgs {
 
     fn read_input(&self, context: &Context) -> Result<Vec<u8>, Failure> {
         if self.file == Path::new("-") && io::stdin().is_terminal() {
-            let typed = prompt_single_line("Type the value", SECRET_VALUE_MAX);
+            let typed = prompt_single_line("Enter the value", SECRET_VALUE_MAX);
             let typed = typed.map_err(|error| unusable().with_cause(&error))?;
             return Ok(typed.as_bytes().to_vec());
         }

@@ -225,12 +225,12 @@ fn verified(identity: &X509Identity, context: &Context) -> Result<FetchedSvid, F
     };
     if svid.spiffe_id != identity.spiffe_id {
         return Err(disagree(
-            "the certificate names another SPIFFE ID than the agent",
+            "the certificate's SPIFFE ID differs from the one that the agent reported",
         ));
     }
     let owned = chain.into_iter().map(CertificateDer::into_owned).collect();
     X509Svid::new(owned, identity.private_key.clone())
-        .map_err(|e| disagree("the SVID cannot be used with its private key").with_cause(&e))?;
+        .map_err(|e| disagree("the SVID does not match its private key").with_cause(&e))?;
     Ok(FetchedSvid {
         verified: svid,
         hint: identity.hint.clone(),

@@ -90,10 +90,10 @@ pub fn trust_domain_of_chain(chain: &[CertificateDer<'_>]) -> Result<TrustDomain
     };
     let leaf = chain
         .first()
-        .ok_or_else(|| unknown("there is none".to_owned()))?;
+        .ok_or_else(|| unknown("no certificate found".to_owned()))?;
     let certificate = parse(0, leaf)?;
     let uri = certificate.content.names.uris.first();
-    let uri = uri.ok_or_else(|| unknown("it has no URI name".to_owned()))?;
+    let uri = uri.ok_or_else(|| unknown("it has no URI SAN".to_owned()))?;
     let id = SpiffeId::parse(uri).map_err(|e| unknown(e.to_string()))?;
     Ok(id.trust_domain().clone())
 }
@@ -103,7 +103,7 @@ fn parse<'d>(position: usize, der: &'d CertificateDer<'_>) -> Result<Certificate
         Failure::new(
             "MM-3428",
             Exit::Unhealthy,
-            format!("certificate {position} cannot be read"),
+            format!("cannot parse certificate {position}"),
         )
         .with_cause(&e)
     })

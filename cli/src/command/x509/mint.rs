@@ -44,7 +44,7 @@ pub async fn run(
         Failure::new(
             "MM-3426",
             Exit::Failure,
-            "the server's response has no SVID",
+            "the server's response contains no SVID",
         )
     })?;
     let warnings = warn_if_shortened(ttl, svid.expires_at, context).await;

@@ -70,7 +70,7 @@ pub fn single_bundle_set(
             Failure::new(
                 "MM-3423",
                 Exit::Unhealthy,
-                "the bundle holds a certificate that is not an authority",
+                "the bundle contains a certificate that is not a CA certificate",
             )
             .with_cause(&e)
         })?;
@@ -82,5 +82,5 @@ pub fn single_bundle_set(
 }
 
 pub fn verification_failure(error: &X509SvidError) -> Failure {
-    Failure::new("MM-3421", Exit::Unhealthy, "the SVID does not verify").with_cause(error)
+    Failure::new("MM-3421", Exit::Unhealthy, "the SVID failed verification").with_cause(error)
 }

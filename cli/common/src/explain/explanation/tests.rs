@@ -74,7 +74,7 @@ fn selectors_without_a_machine_say_what_is_missing_or_who_serves_it() {
     );
     let unserved = verdict(vec![registered(&[], &[])]);
     assert!(
-        unserved.contains("no attested node has its parent"),
+        unserved.contains("no attested node matches its parent"),
         "{unserved}"
     );
     let near = verdict(vec![registered(&["k8s:sa:web"], &["a"])]);
@@ -98,7 +98,7 @@ fn all_selectors_that_a_process_misses_are_named() {
     };
     assert_eq!(
         explanation.verdict(),
-        format!("nothing matches; {id} misses unix:path:/srv/web, unix:user:web")
+        format!("nothing matches; {id} is missing unix:path:/srv/web, unix:user:web")
     );
     let selector = |value: &str| state::Selector {
         kind: value.to_owned(),
@@ -132,8 +132,8 @@ fn an_entry_that_expired_or_is_for_stores_is_given_to_nobody() {
     let cases = [
         (&entry, 100, "this node serves"),
         (&expires, 99, "this node serves"),
-        (&expires, 100, "given to nobody: its entry expired"),
-        (&stored, 99, "given to nobody: its entry is for SVID stores"),
+        (&expires, 100, "any workload: its entry expired"),
+        (&stored, 99, "any workload: its entry is for SVID stores"),
     ];
     for (entry, now, expected) in cases {
         let mut explanation = Explanation::default();

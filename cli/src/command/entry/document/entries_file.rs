@@ -101,9 +101,9 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
             why.push_str(&format!("\nline {number} has {odd}"));
         }
         if text.trim_start().starts_with("//") {
-            why.push_str("\nJSON has no comments: remove the lines that begin with //");
+            why.push_str("\nJSON does not support comments: remove the lines that start with //");
         }
-        let what = format!("{name} holds no entries that can be read");
+        let what = format!("cannot read entries from {name}");
         Failure::new("MM-3201", Exit::Usage, what)
             .with_reason(why)
             .with_next_step("see the example in `mintmark entry create --help`")

@@ -45,12 +45,12 @@ impl SelectorDocument {
             let text = self.to_string();
             let next = match text.starts_with('/') {
                 true => format!("did you mean unix:path:{text}?"),
-                false => "write kind:value, such as unix:uid:1000".to_owned(),
+                false => "use the format type:value, such as unix:uid:1000".to_owned(),
             };
             Failure::new(
                 "MM-3202",
                 Exit::Usage,
-                format!("a selector is wrong: `{text}`"),
+                format!("invalid selector: `{text}`"),
             )
             .with_cause(&e)
             .with_next_step(next)
@@ -85,8 +85,7 @@ impl<'de> Visitor<'de> for SelectorVisitor {
                 "type" => kind = Some(fields.next_value()?),
                 "value" => value = Some(fields.next_value()?),
                 _ => {
-                    let what =
-                        format!("there is a space after `{key}:`; write unix:uid:1000 without one");
+                    let what = format!("remove the space after `{key}:`, as in unix:uid:1000");
                     return Err(serde::de::Error::custom(what));
                 }
             }

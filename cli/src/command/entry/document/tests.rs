@@ -138,7 +138,10 @@ fn one_selector_needs_no_list_and_what_is_wrong_is_told_with_its_line() {
         assert_eq!(yaml(good).unwrap(), one, "{good}");
     }
     for (wrong, says) in [
-        ("selectors:\n- unix:uid: 1000", "a space after `unix:uid:`"),
+        (
+            "selectors:\n- unix:uid: 1000",
+            "the space after `unix:uid:`",
+        ),
         ("selecters: [unix:uid:1]", "did you mean `selectors`?"),
         ("selectors: 7", "such as unix:uid:1000"),
         ("selectors:\u{a0}unix:uid:1", "line 3 has"),
@@ -164,7 +167,9 @@ fn a_wrong_field_is_named() {
         .to_wire()
         .unwrap_err();
     assert!(
-        failure.to_string().contains("spiffe_id is not a SPIFFE ID"),
+        failure
+            .to_string()
+            .contains("spiffe_id is not a valid SPIFFE ID"),
         "{failure}"
     );
     let selector = ONE.replace("unix:gid:5", "nothing");
