@@ -8,7 +8,7 @@ clusterName: kubernetes
 image: ""
 
 # Addresses (HOST:PORT) of servers outside this cluster. If set, the chart installs no servers: only agents, and the permissions
-# that the servers need here. `mintmark kubernetes connect` prints the values. See docs/guides/kubernetes-clusters.md.
+# that the servers need here. `mintmark kubernetes create` prints the values. See docs/guides/kubernetes-clusters.md.
 externalServers: []
 # The Kubernetes user that those servers authenticate as, such as a cloud identity. If empty, the chart creates a service account
 # and a token for them.

@@ -173,7 +173,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The detection rule {{ $labels.rule }} matched events in the audit log of {{ $labels.job }}"
-          description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident open`."
+          description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident create`."
 
       - alert: MintmarkIncidentDeadline
         expr: max by (job, incident, duty) (mintmark_incident_deadline_timestamp_seconds) - time() < 12 * 3600
@@ -202,7 +202,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Only some of the {{ $value }} agents of {{ $labels.job }} are connected"
-          description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
+          description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent delete ID`."
 
       - alert: MintmarkAllAgentsMissing
         expr: max by (job) (mintmark_streaming_agents) > 0 unless sum by (job) (mintmark_agent_push_streams) > 0

@@ -226,7 +226,7 @@ tests:
           - exp_labels: {severity: warning, job: a}
             exp_annotations:
               summary: Only some of the 5 agents of a are connected
-              description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent evict ID`."
+              description: "`mintmark agent list` shows each agent's name and host, and when it was last seen. Start those that are down, and evict those that will not come back: `mintmark agent delete ID`."
 
   - name: a cluster without a single connected agent is critical, unless its agents keep no stream
     interval: 1m
@@ -369,7 +369,7 @@ tests:
           - exp_labels: {severity: warning, job: a, rule: svid_minted, level: medium}
             exp_annotations:
               summary: The detection rule svid_minted matched events in the audit log of a
-              description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident open`."
+              description: "`mintmark audit detect --since 2h` shows the findings. If it is an incident, open one with `mintmark incident create`."
       - {eval_time: 71m, alertname: MintmarkFinding}
 
   - name: a secret is overdue once its period is over

@@ -150,7 +150,7 @@ class Chart(unittest.TestCase):
             with Site() as site:
                 (site.folder / "server.toml").write_text(files["m-server-0.toml"])
                 run(MINTMARK, "config", "check", site.folder / "server.toml")
-        with self.assertRaisesRegex(AssertionError, "--identities /ns"):
+        with self.assertRaisesRegex(AssertionError, "--scope /ns"):
             helm("template", "m", CHART, *CONNECTED, "--set", "istio=sidecar")
 
     def test_agents_take_more_lines(self):

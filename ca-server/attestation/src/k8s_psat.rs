@@ -142,7 +142,7 @@ impl NodeAttestor for K8sPsatAttestor {
             let name: String = shown.cluster.chars().take(64).collect();
             AttestationError::Refused(format!(
                 "the Kubernetes cluster {name:?} is not configured on this server: run `mintmark kubernetes \
-                 connect NAME`, add it to the server's attestation.k8s_psat.clusters, or correct the agent's \
+                 create NAME`, add it to the server's attestation.k8s_psat.clusters, or correct the agent's \
                  `cluster`"
             ))
         })?;

@@ -105,7 +105,7 @@ impl ProgramTokenVerifier {
             return Err(ProgramTokenError::UnknownIssuer {
                 issuer: claimed.chars().take(200).collect(),
                 known_issuers: match known.is_empty() {
-                    true => "none (an admin can add one with `mintmark issuer add`)".to_owned(),
+                    true => "none (an admin can add one with `mintmark issuer create`)".to_owned(),
                     false => known.join(", "),
                 },
             });

@@ -60,7 +60,7 @@ async fn begin(host: &Host, consensus: &Consensus, domain: &ConfiguredDomain) ->
             tracing::warn!(
                 %trust_domain,
                 "the cluster's bundle endpoint differs from this server's configuration; if the configuration is \
-                 correct, run `mintmark federation accept`"
+                 correct, run `mintmark federation create`"
             );
         }
         return true;

@@ -49,7 +49,7 @@ pub enum FetchError {
     },
     /// There is no bundle with which to authenticate the endpoint.
     #[error(
-        "there is no bundle of {0} to authenticate its endpoint with: run `mintmark federation accept` with a new \
+        "there is no bundle of {0} to authenticate its endpoint with: run `mintmark federation create` with a new \
          `--invitation FILE`, or with `--bundle FILE`"
     )]
     NoBundle(TrustDomain),

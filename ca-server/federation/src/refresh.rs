@@ -46,7 +46,7 @@ pub enum RefreshError {
     /// The fetched bundle is older than the stored one.
     #[error(
         "the endpoint serves an older bundle: sequence number {fetched_sequence} after {stored_sequence}. If {trust_domain} \
-         rebuilt its cluster, run `mintmark federation accept` with a new invitation"
+         rebuilt its cluster, run `mintmark federation create` with a new invitation"
     )]
     SequenceRollback {
         trust_domain: TrustDomain,

@@ -473,7 +473,7 @@ mod tests {
         let resource = partner_resource("https://a.test/", 1);
         cluster.objects.put(&format!("{PATH}/partner"), resource);
         let message = cluster.warning_about("partner").await;
-        assert!(message.contains("federation accept"), "{message}");
+        assert!(message.contains("federation create"), "{message}");
         let count = |state: &State| state.federated_domains().len();
         assert_eq!(cluster.server.consensus.read(count), 0);
     }

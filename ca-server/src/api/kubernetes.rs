@@ -75,7 +75,7 @@ impl wire::kubernetes_clusters_server::KubernetesClusters for KubernetesService 
 }
 
 /// Refuses a first assignment that would delete every entry of a cluster from the configuration file. That is the
-/// effect of reusing its name, or of forgetting `--identities`.
+/// effect of reusing its name, or of forgetting `--scope`.
 fn check_keeps_entries(state: &State, spec: &wire::Cluster) -> Result<(), ApiError> {
     let name = spec.name.as_str();
     let new = ConnectedCluster::new(spec.clone(), 0);
@@ -94,7 +94,7 @@ fn check_keeps_entries(state: &State, spec: &wire::Cluster) -> Result<(), ApiErr
         field: "the assignment",
         problem: format!(
             "would delete all entries of the existing cluster {name}, such as that for {}: choose another name, or \
-             cover them with --identities and --dns-suffix",
+             cover them with --scope and --dns-suffix",
             first.spiffe_id
         ),
     })

@@ -313,7 +313,7 @@ refusals! {
         "this cluster does not accept approvals signed with a session key: open the request's page, and approve \
          with an authenticator";
     320 NotAuthorized authenticator_unknown()
-        "this authenticator is not registered, or was revoked; register another with `mintmark authenticator add \
+        "this authenticator is not registered, or was revoked; register another with `mintmark authenticator create \
          --name NAME`";
     321 NotAuthorized wrong_assertion()
         "the authenticator signed a different challenge, signed on a different page, or did not verify the user \
@@ -349,9 +349,9 @@ refusals! {
     230 Conflict published_too_lately(until)
         "this key was published too recently for external services to have fetched it; it can sign from {until}";
     231 NotFound no_token_issuer(name)
-        "issuer {name} does not exist; an admin can add it with `mintmark issuer add`";
+        "issuer {name} does not exist; an admin can add it with `mintmark issuer create`";
     232 AlreadyExists token_issuer_exists(name)
-        "issuer {name} already exists; to change it, use `mintmark issuer add --replace`";
+        "issuer {name} already exists; to change it, use `mintmark issuer create --replace`";
     233 AlreadyExists issuer_url_taken(name) "issuer {name} already uses this URL";
     234 Limit token_issuers_full(limit) "the limit of {limit} issuers has been reached";
     235 UnboundEntry unbound_entry(issuer, needed)
@@ -369,7 +369,7 @@ refusals! {
         "no entry for {id} exists within the scope of your roles; `mintmark entry list` shows the available \
          entries";
     242 Limit delegations_full(limit)
-        "you have already delegated to {limit} workloads; end some delegations with `mintmark delegation end`";
+        "you have already delegated to {limit} workloads; end some delegations with `mintmark delegation delete`";
     243 NotFound no_delegation(id) "you have no delegation to {id} for that service";
     244 Conflict audience_of_people(audience)
         "this issuer's tokens for {audience} are used for user sign-in; choose a different audience for workloads";
@@ -408,10 +408,10 @@ refusals! {
     403 OutOfRole source_leads_to_secret(id)
         "{id} has a secret, or leads to a workload with one; make this change with `mintmark entry create` or `update`";
     404 OutOfRole resource_federation_needs_approval()
-        "approvals are enabled, and a resource cannot request one; federate with `mintmark federation accept`";
+        "approvals are enabled, and a resource cannot request one; federate with `mintmark federation create`";
     405 Limit tenant_secrets_full(limit) "your scopes already contain {limit} secrets; delete one, or ask an admin to create it";
     406 NotFound not_entry_of_program(entry, id) "there is no entry {entry} for {id}";
-    407 Limit too_many_delegated_entries(id, limit) "{id} has more than {limit} entries; choose some with --entry";
+    407 Limit too_many_delegated_entries(id, limit) "{id} has more than {limit} entries; choose some with --entry-id";
 
     // Federation.
     280 NotFound no_federation(domain) "there is no federation with {domain}";
@@ -419,7 +419,7 @@ refusals! {
     282 NotFound no_federated_bundle(domain) "there is no bundle for {domain}";
     283 AlreadyExists federated_bundle_exists(domain) "a bundle for {domain} already exists";
     284 Conflict federation_ended(domain)
-        "an operator has ended the federation with {domain}; to re-establish it, run `mintmark federation accept`";
+        "an operator has ended the federation with {domain}; to re-establish it, run `mintmark federation create`";
     285 Conflict federation_in_use(domain, entries) "entries federate with {domain}: {entries}";
     286 Limit federations_full(limit) "the limit of {limit} federated trust domains has been reached";
     287 Limit federated_bundle_too_large(domain, bytes, most)
@@ -432,15 +432,15 @@ refusals! {
          has lost its agent's data, run `mintmark agent readmit {instance}`";
     421 EvidenceUsed agent_not_replaceable(agent)
         "{agent} has already joined, and cannot be replaced using a replayable identity document. If that agent \
-         no longer exists, run `mintmark agent evict {agent}`";
+         no longer exists, run `mintmark agent delete {agent}`";
     422 NotFound instance_not_joined(instance)
         "instance {instance} has not joined, or was already readmitted; copy its name from the error in its \
          agent's log";
     423 Conflict readmission_of_banned(agent)
-        "{agent} on this instance is banned. To lift the ban, run `mintmark agent evict {agent}`";
+        "{agent} on this instance is banned. To lift the ban, run `mintmark agent delete {agent}`";
     424 Conflict readmission_of_fresh(agent)
         "{agent} on this instance rejoins automatically. To replace it with a SPIRE agent, stop it, run \
-         `mintmark agent evict {agent}`, and repeat this command";
+         `mintmark agent delete {agent}`, and repeat this command";
     425 NotEnrolled not_enrolled(hash)
         "this TPM is not enrolled. If `mintmark tpm ek` prints this hash on a machine of yours, run `mintmark tpm create {hash}`";
     426 NotFound no_tpm_enrolment(hash) "TPM {hash} is not enrolled; `mintmark tpm list` shows those that are";
@@ -453,10 +453,10 @@ refusals! {
         "Kubernetes cluster {name} is not connected; `mintmark kubernetes list` shows those that are";
     441 Limit clusters_full(limit) "the limit of {limit} Kubernetes clusters has been reached; reuse the name of a deleted one";
     442 NotAuthorized cluster_deleted(name)
-        "Kubernetes cluster {name} was deleted; an admin can connect it again with `mintmark kubernetes connect {name}`";
+        "Kubernetes cluster {name} was deleted; an admin can connect it again with `mintmark kubernetes create {name}`";
     443 NotAuthorized identity_not_assigned(id, name)
         "{id} is not assigned to Kubernetes cluster {name}; use an identity that `mintmark kubernetes show {name}` lists, or \
-         ask an admin to extend its --identities";
+         ask an admin to extend its --scope";
     444 NotAuthorized parent_not_of_cluster(parent, name)
         "the parent {parent} does not belong to Kubernetes cluster {name}; use one of its agents or identities, or give a \
          node alias the selector k8s_psat:cluster:{name}";
@@ -465,7 +465,7 @@ refusals! {
          cluster's --dns-suffix";
     446 NotAuthorized federation_not_assigned(domain, name)
         "Kubernetes cluster {name} may not manage the federation with {domain}; ask an admin to run \
-         `mintmark federation accept`, or to extend the cluster's --federates-with";
+         `mintmark federation create`, or to extend the cluster's --federates-with";
     447 NotAuthorized entry_not_of_cluster(id, name) "entry {id} does not belong to Kubernetes cluster {name}";
     448 OutOfRole cluster_gets_no_role(id, name)
         "{id} would have a role, or lead to one, which the resources of Kubernetes cluster {name} cannot assign; ask an \

@@ -91,7 +91,7 @@ fn agents_return_and_new_ones_attest_when_the_server_that_is_named_runs_again() 
     let folder = cluster.directory().join("new");
     std::fs::create_dir(&folder).unwrap();
     let new = Machine::at(&folder);
-    let made = server.runs("mintmark token generate -o json");
+    let made = server.runs("mintmark token create -o json");
     let made: Value = serde_json::from_str(&made).unwrap();
     let line = made["command"].as_str().unwrap();
     new.runs(&format!("{line} --only-write --dir ."));

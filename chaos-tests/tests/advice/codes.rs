@@ -44,7 +44,7 @@ fn a_back_up_has_its_own_key(server: &Machine) {
     let keygen = next_commands(server, &format!("{create} age1x"), "MM-3556").remove(0);
     let recipient = server.runs(&format!("{} -o name", keygen.replace("FILE", "key.txt")));
     server.runs(&format!("{create} {recipient}"));
-    let verify = "mintmark backup verify cluster.age --identity";
+    let verify = "mintmark backup verify cluster.age --key-file";
     let named = next_commands(server, &format!("{verify} server.toml"), "MM-3551").remove(0);
     assert_eq!(named, keygen);
     server.runs(&format!("{verify} key.txt"));

@@ -92,9 +92,9 @@ fn an_agent_that_was_evicted_banned_or_has_no_use_for_its_token_serves_its_machi
     server.runs(&format!(
         "mintmark entry create --parent-id {name} --spiffe-id spiffe://site.test/web --selector unix:uid:$(id -u)"
     ));
-    let (mut agent, mut token) = joins("mintmark token generate --spiffe-id NAME");
+    let (mut agent, mut token) = joins("mintmark token create --spiffe-id NAME");
     for (code, withdraw) in [
-        ("MM-2012", "mintmark agent evict"),
+        ("MM-2012", "mintmark agent delete"),
         ("MM-2011", "mintmark agent ban"),
         ("MM-2021", ""),
     ] {

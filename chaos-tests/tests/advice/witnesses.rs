@@ -21,7 +21,7 @@ fn a_lost_witness_is_replaced_or_done_without() {
         verified["vkey"].as_str().map(str::to_owned)
     });
     let folder = tempfile::tempdir().unwrap();
-    let wrong = "mintmark witness run --dir witness --log key";
+    let wrong = "mintmark witness run --dir witness --vkey key";
     let show = next_commands(&machine, wrong, "MM-3560").remove(0);
     assert!(machine.runs(&show).contains(&log));
     let policy = folder.path().join("policy");
@@ -32,7 +32,7 @@ fn a_lost_witness_is_replaced_or_done_without() {
         witness
     };
     let replace = format!("--policy {}", policy.display());
-    let strict = format!("mintmark cluster witnesses {replace} --limit 10s");
+    let strict = format!("mintmark cluster witnesses {replace} --timeout 10s");
     let lost = witness("one");
     machine.runs(&strict);
     wait::wait_until("it can be strict", PATIENCE, || {

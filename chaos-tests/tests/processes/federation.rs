@@ -162,7 +162,7 @@ fn a_taint_names_the_partners_and_a_new_invitation_reconnects_them() {
     });
     let advice = found["fix"].as_str().unwrap();
     assert!(
-        advice.contains("federation accept ours.test --invitation FILE"),
+        advice.contains("federation create ours.test --invitation FILE"),
         "{advice}"
     );
     assert_eq!(accept_as_data(&absent, &ours, "ours.test")["state"], "ok");

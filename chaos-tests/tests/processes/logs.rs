@@ -48,7 +48,7 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
     (
         "wrong join token",
         "agent-2",
-        &["MM-2021", "mintmark token generate"],
+        &["MM-2021", "mintmark token create"],
     ),
     (
         "expired bundle",
@@ -66,7 +66,7 @@ const FAILURES: [(&str, &str, &[&str]); 10] = [
     (
         "banned agent",
         "agent",
-        &["MM-2011", "mintmark token generate"],
+        &["MM-2011", "mintmark token create"],
     ),
     (
         "clock skew",

@@ -463,7 +463,7 @@ fn a_ban_of_its_agent_leaves_the_cluster_and_its_log() {
     for word in [
         agent.as_str(),
         "mintmark audit tail",
-        "mintmark token generate",
+        "mintmark token create",
     ] {
         assert!(said.contains(word), "{word} is not in: {said}");
     }

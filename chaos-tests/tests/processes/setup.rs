@@ -124,7 +124,7 @@ fn a_machine_that_takes_the_name_of_another_learns_how_to_get_its_own() {
     assert!(log.contains("MM-1361"), "{log}");
 
     // What the warnings say.
-    let evict = format!("`mintmark agent evict {}`", text(&second["id"]));
+    let evict = format!("`mintmark agent delete {}`", text(&second["id"]));
     let listed = complaint(&site.run("a", &["agent", "list"]));
     assert!(listed.contains("2 nodes joined as node/agent-1"));
     assert!(listed.contains(&evict), "{listed}");

@@ -243,7 +243,7 @@ fn check_advice(test: &WorkloadSecretTest) {
         let said = test.shell(&format!("! echo a | mintmark secret {line}"));
         assert!(said.contains(code) && said.contains(advice), "{said}");
     }
-    let said = test.shell("echo a | mintmark secret set key --owner me");
+    let said = test.shell("echo a | mintmark secret update key --owner me");
     assert!(said.contains("ignores standard input"), "{said}");
 }
 
@@ -278,7 +278,7 @@ fn a_file_is_removed_if_its_secret_was_deleted_while_the_agent_was_down() {
     let machine = Machine::at(cluster.directory());
     let id = cluster.endpoints().workload_spiffe_id.clone();
     machine.runs(&format!(
-        "echo {FIRST} | mintmark secret put db && mintmark secret allow db {id}"
+        "echo {FIRST} | mintmark secret create db && mintmark secret allow db {id}"
     ));
     let note = cluster.directory().join("secret-path");
     let _program = machine.starts(&format!(

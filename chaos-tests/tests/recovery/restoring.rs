@@ -290,7 +290,7 @@ fn a_back_up_is_restored_only_if_something_shows_whose_it_is() {
     let made: Value = serde_json::from_slice(&made.stdout).unwrap();
     let pin = made["trust_domain_key_pin"].as_str().unwrap();
     let verify =
-        "mintmark backup verify cluster.age --identity key --passphrase-file <(echo barley)";
+        "mintmark backup verify cluster.age --key-file key --passphrase-file <(echo barley)";
     let refused = shell(verify, &directory).stderr;
     assert!(String::from_utf8_lossy(&refused).contains("MM-3636"));
     cluster.delete_entry(&kept);
@@ -299,7 +299,7 @@ fn a_back_up_is_restored_only_if_something_shows_whose_it_is() {
 
     let config = config(&cluster, "server-1");
     let restore = format!(
-        "mintmark backup restore cluster.age --identity <(cat key) --passphrase-file <(echo open sesame) --config {}",
+        "mintmark backup restore cluster.age --key-file <(cat key) --passphrase-file <(echo open sesame) --config {}",
         text(&config)
     );
     let said = |arguments: &str| {
@@ -384,7 +384,7 @@ impl DryRun {
 
 fn dry_run(arguments: &str, directory: &Path) -> DryRun {
     let restore =
-        "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml";
+        "mintmark backup restore cluster.age --key-file key.txt --config config/server-1.toml";
     let output = shell(
         &format!("{restore} --dry-run -o json {arguments}"),
         directory,
@@ -464,7 +464,7 @@ fn a_backup_is_refused_if_the_configuration_names_another_cluster() {
     let join =
         format!("\n[join]\naddress = \"{address}\"\ntoken = \"unused\"\npin = \"{other}\"\n");
     cluster.edit_config("server-1", |file| file + &join);
-    let restore = "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml --accept-lost-denials";
+    let restore = "mintmark backup restore cluster.age --key-file key.txt --config config/server-1.toml --accept-lost-denials";
     let output = shell(restore, &directory);
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(8), "{said}");

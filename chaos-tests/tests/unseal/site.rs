@@ -200,7 +200,7 @@ impl Site {
             "mintmark backup create backup.age --recipient $(mintmark backup keygen backup.key -o name)",
         );
         format!(
-            "mintmark backup restore backup.age --identity backup.key --pin {pin} --config $CONFIG --accept-lost-denials"
+            "mintmark backup restore backup.age --key-file backup.key --pin {pin} --config $CONFIG --accept-lost-denials"
         )
     }
 }

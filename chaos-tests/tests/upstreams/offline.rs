@@ -95,7 +95,7 @@ impl Site {
         self.cluster.kill("server-1");
         self.cluster.delete_data("server-1");
         self.shell.runs(&format!(
-            "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml \
+            "mintmark backup restore cluster.age --key-file key.txt --config config/server-1.toml \
              --audit audit.jsonl --pin {pin}"
         ));
         self.start("server-1");

@@ -99,8 +99,8 @@ impl DuplicateNodeName {
     /// Describes how to remove the duplicates.
     pub fn fix(&self) -> String {
         let evict = |(agent, host): (&String, &String)| match host.as_str() {
-            "" => format!("`mintmark agent evict {agent}`"),
-            host => format!("`mintmark agent evict {agent}` (on {host})"),
+            "" => format!("`mintmark agent delete {agent}`"),
+            host => format!("`mintmark agent delete {agent}` (on {host})"),
         };
         let evict: Vec<String> = self
             .hostnames_by_agent
@@ -151,7 +151,8 @@ mod tests {
         let found = DuplicateNodeName::find_among(&[sight("a", "b"), alone, sight("b", "a")]);
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].problem_description(), "2 nodes joined as node/web");
-        let evicts = "`mintmark agent evict a` (on a-host) or `mintmark agent evict b` (on b-host)";
+        let evicts =
+            "`mintmark agent delete a` (on a-host) or `mintmark agent delete b` (on b-host)";
         assert!(found[0].fix().contains(evicts), "{}", found[0].fix());
     }
 }

@@ -16,7 +16,7 @@ use crate::context::Context;
 /// Longer than any token, so that a file with other content is detected.
 const LENGTH_MAX: usize = 1_024;
 const MISSING_TOKEN_HINT: &str = "pass the token with `--token-file FILE`. To create one, run `mintmark token server` or \
-     `mintmark token generate` on a server";
+     `mintmark token create` on a server";
 
 /// Returns the ID of a token.
 pub fn token_id(token: &str) -> String {

@@ -362,8 +362,8 @@ fn warn_about_duplicate_name(status: &Status) {
     let (id, trust_domain) = (&status.agent_id, &status.trust_domain);
     print_note(&format!(
         "\nwarning: another node is also named {name}, so both get the identities of entries with this parent. \
-         On a server:\nif this node replaces the other one, run `mintmark agent evict {other}`\notherwise, run \
-         `mintmark agent evict {id}`, then `mintmark token generate --spiffe-id \
+         On a server:\nif this node replaces the other one, run `mintmark agent delete {other}`\notherwise, run \
+         `mintmark agent delete {id}`, then `mintmark token create --spiffe-id \
          spiffe://{trust_domain}/node/NAME` with a new name, and run the command that it prints on this node"
     ));
 }

@@ -225,7 +225,7 @@ async fn revoke(
     }
 }
 
-/// Prints all authorities. Also used by `mintmark cluster authorities`.
+/// Prints all authorities. Also used by `mintmark authority list`.
 pub(super) async fn list_authorities(
     client: &mut ClusterClient<Channel>,
     consistency: ConsistencyArgs,

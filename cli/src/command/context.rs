@@ -61,7 +61,7 @@ Examples:
     },
 }
 
-/// Arguments of `mintmark context add`. The servers and the identity come from global flags.
+/// Arguments of `mintmark context create`. The servers and the identity come from global flags.
 #[derive(Debug, Args)]
 pub struct AddArgs {
     /// Context name.

@@ -148,7 +148,7 @@ async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {
         format!(" It is valid until {end}, or until you rotate the authorities.")
     });
     print_note(&format!(
-        "Send this invitation to the other trust domain, which passes it to `mintmark federation accept {} --invitation \
+        "Send this invitation to the other trust domain, which passes it to `mintmark federation create {} --invitation \
          FILE`.{until}",
         invitation.trust_domain
     ));

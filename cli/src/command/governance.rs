@@ -183,7 +183,7 @@ fn missing_approvers(
     }
     if needed == possible_approvers {
         let next = "too few users with the admin or security role are signed in and have an authenticator. Ask \
-             them to run `mintmark login`, then `mintmark authenticator add --name NAME`";
+             them to run `mintmark login`, then `mintmark authenticator create --name NAME`";
         return Some(("next", next.to_owned()));
     }
     // Adding an authenticator also needs approval, so this state cannot be fixed remotely.

@@ -65,7 +65,7 @@ pub enum PlatformArg {
     Other,
 }
 
-/// Arguments of `mintmark issuer add`.
+/// Arguments of `mintmark issuer create`.
 #[derive(Debug, Args)]
 pub struct AddArgs {
     /// Issuer name, which becomes part of the parent ID of its entries.

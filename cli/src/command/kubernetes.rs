@@ -52,7 +52,7 @@ Examples:
     },
 }
 
-/// Arguments of `mintmark kubernetes connect`.
+/// Arguments of `mintmark kubernetes create`.
 #[derive(Debug, Args)]
 pub struct ConnectArgs {
     /// Name of the cluster in agent IDs and selectors: lowercase letters, digits and hyphens.

@@ -133,18 +133,18 @@ pub struct SecretDetailsArgs {
 }
 
 impl SecretDetailsArgs {
-    /// Catches `secret set NAME < FILE`, which stores a value in other tools.
+    /// Catches `secret update NAME < FILE`, which stores a value in other tools.
     fn check_change(&self) -> Result<(), Failure> {
         let rotate = "`mintmark secret rotate NAME < FILE`";
         if self.owner.is_none() && self.rotate_every.is_none() {
-            let what = "`secret set` changes only the owner and the rotation period";
+            let what = "`secret update` changes only the owner and the rotation period";
             return Err(Failure::new("MM-3881", Exit::Usage, what).with_next_step(format!(
-                "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret put NAME < FILE`"
+                "add --owner or --rotate-every. To replace the value, run {rotate}; for a new secret, `mintmark secret create NAME < FILE`"
             )));
         }
         if is_input_redirected() {
             print_note(&format!(
-                "note: `secret set` ignores standard input; {rotate} replaces the value"
+                "note: `secret update` ignores standard input; {rotate} replaces the value"
             ));
         }
         Ok(())

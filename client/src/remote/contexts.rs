@@ -220,7 +220,7 @@ impl Contexts {
             let what = format!("cannot read {}", path.display());
             Failure::new("MM-3621", Exit::Usage, what)
                 .with_cause(cause)
-                .with_next_step("remove the file, then run `mintmark context add` again")
+                .with_next_step("remove the file, then run `mintmark context create` again")
         };
         match self.disk.read(path) {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),

@@ -1,5 +1,5 @@
 {{- if and .Values.istio .Values.podIdentityPrefix }}
-{{- fail "podIdentityPrefix: Istio accepts only IDs of the form spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT. Connect the cluster with `--identities /ns`" }}
+{{- fail "podIdentityPrefix: Istio accepts only IDs of the form spiffe://DOMAIN/ns/NAMESPACE/sa/ACCOUNT. Connect the cluster with `--scope /ns`" }}
 {{- end }}
 {{- if include "mintmark.podIdentities" . }}
 # Pods that no other ClusterSPIFFEID selects get the identity of their service account.

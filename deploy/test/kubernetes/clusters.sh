@@ -68,7 +68,7 @@ helm package "$source_tree/deploy/chart" >/dev/null
 mv ./*.tgz mintmark-chart.tgz
 # Connects a cluster with the commands that the servers print, and more arguments for Helm.
 connect() {
-  mintmark kubernetes connect "$1" --server-address=10.97.0.1:808{1,2,3} -o json >"$1.json"
+  mintmark kubernetes create "$1" --server-address=10.97.0.1:808{1,2,3} -o json >"$1.json"
   on "$1" bash -ec "$(printed "$1" helm_install) --set image=localhost/mintmark:test ${*:2}"
 }
 printed() { python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]].strip())' "$2" <"$1.json"; }

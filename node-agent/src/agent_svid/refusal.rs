@@ -32,8 +32,8 @@ impl RefusalReason {
     pub fn with_join_token_remedy(reason: String, state: &AgentState, agent: &SpiffeId) -> Self {
         let name = permanent_name(state, agent);
         let way_back = match name {
-            Some(name) => format!("mintmark token generate --spiffe-id {name}"),
-            None => "mintmark token generate".to_owned(),
+            Some(name) => format!("mintmark token create --spiffe-id {name}"),
+            None => "mintmark token create".to_owned(),
         };
         Self {
             reason,

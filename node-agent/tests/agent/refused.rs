@@ -72,7 +72,7 @@ async fn an_outage_does_not_hide_the_last_refusal() {
 async fn what_a_refused_agent_suggests_gives_the_machine_its_name_back() {
     let (bed, agent, _) = forgotten().await;
     let refusal = agent.server_refusal_message().unwrap();
-    let command = format!("`mintmark token generate --spiffe-id {NAME}`");
+    let command = format!("`mintmark token create --spiffe-id {NAME}`");
     assert!(
         refusal.contains("MM-2013") && refusal.contains(&command),
         "{refusal}"
@@ -105,7 +105,7 @@ async fn an_agent_that_missed_a_new_trust_domain_key_says_how_it_returns() {
     let agent = bed.launch().await;
     says(&agent, "\"refused\"").await;
     let refusal = agent.server_refusal_message().unwrap();
-    let command = format!("`mintmark token generate --spiffe-id {NAME}`");
+    let command = format!("`mintmark token create --spiffe-id {NAME}`");
     assert!(
         refusal.contains("trust-domain key was replaced") && refusal.contains(&command),
         "{refusal}"

@@ -257,7 +257,7 @@ impl OidcProvider {
         if self.provider_use == ProviderUse::ProgramTokens && !may_have_keys_at(&place, &keys) {
             return Err(nonsense(format!(
                 "its jwks_uri {keys} points to a private network; an admin can provide the keys instead: \
-                 `mintmark issuer add --keys FILE`"
+                 `mintmark issuer create --keys FILE`"
             )));
         }
         let keys = self.get(issuer, &place, &keys).await?;

@@ -175,7 +175,7 @@ async fn an_older_bundle_is_refused_and_an_operator_hears_of_it() {
     ));
     let (sequence, problem) = world.known();
     assert_eq!(sequence, Some(7));
-    assert!(problem.contains("mintmark federation accept"), "{problem}");
+    assert!(problem.contains("mintmark federation create"), "{problem}");
     assert!(is_trust_problem(&problem));
 }
 

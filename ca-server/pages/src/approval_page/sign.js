@@ -40,7 +40,7 @@ const register = async () => {
   const waiting = new URLSearchParams(location.hash.slice(1));
   const back = waiting.get("back") ?? "";
   if (!/^http:\/\/127\.0\.0\.1:[0-9]+\/callback$/.test(back)) {
-    throw new Error("run `mintmark authenticator add` to open this page");
+    throw new Error("run `mintmark authenticator create` to open this page");
   }
   // COSE identifiers in order of preference: ES256, then RS256.
   const algorithms = "rsa" in main.dataset ? [-7, -257] : [-7];

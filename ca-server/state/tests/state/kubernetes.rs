@@ -307,7 +307,7 @@ fn a_deleted_cluster_obtains_nothing_and_keeps_its_bans() {
     let intent = domain.agent_intent(EAST, &[], "late");
     let refusal = domain.issue(intent).detail;
     assert!(
-        refusal.contains("mintmark kubernetes connect east"),
+        refusal.contains("mintmark kubernetes create east"),
         "{refusal}"
     );
     let restored = State::decode(&domain.state.encode()).unwrap();

@@ -167,7 +167,7 @@ fn assert_denials_name_their_targets(dev: &DevCluster, root: &str) {
     }
 }
 
-/// Gives `policy try`, `policy set` and `apply` the same mistakes.
+/// Gives `policy try`, `policy update` and `apply` the same mistakes.
 fn assert_mistakes_are_reported(dev: &DevCluster, file: &str) {
     let declared = format!("{file}.yaml");
     std::fs::write(&declared, "policy_file: policy.rego\n").unwrap();

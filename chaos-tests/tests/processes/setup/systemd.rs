@@ -34,7 +34,7 @@ mount --bind bin /usr/local/bin
 trap 'kill $(cat /run/started); wait' EXIT
 PATH=/usr/local/bin:$PATH
 mintmark init --trust-domain machine.test --address "$3" --peer-address "$4" -o json >/run/server.json
-$(mintmark token generate -o json | sed -n 's/.*"command": "\(.*\)",/\1/p')
+$(mintmark token create -o json | sed -n 's/.*"command": "\(.*\)",/\1/p')
 mintmark doctor -o json
 "#;
 
@@ -49,7 +49,7 @@ kill "$server"
 tail --pid="$server" -f /dev/null
 sed -i 1d /run/started
 rm -r /var/lib/mintmark/data /var/lib/mintmark/keys
-mintmark backup restore /run/cluster.age --identity /run/key --pin "$pin" --config /etc/mintmark/server.toml \
+mintmark backup restore /run/cluster.age --key-file /run/key --pin "$pin" --config /etc/mintmark/server.toml \
   --accept-lost-denials
 systemctl start --no-block mintmark-server.service
 until mintmark cluster status; do :; done

@@ -38,7 +38,7 @@ fn what_cannot_be_replayed_is_listed_withdrawn_and_brought_back_as_advised() {
     let sign_in = "mintmark cluster settings --oidc-client-id mintmark --oidc-issuer";
     let (apply, set_policy) = (
         "mintmark entry apply -f entries.json",
-        "mintmark policy set policy.rego",
+        "mintmark policy update policy.rego",
     );
     std::fs::write(directory.join("policy.rego"), POLICY).unwrap();
     succeeds("mintmark governance enable --who oidc:group:a", directory);
@@ -69,7 +69,7 @@ fn what_cannot_be_replayed_is_listed_withdrawn_and_brought_back_as_advised() {
 
     lose(&cluster, "server-1");
     let restore =
-        "mintmark backup restore cluster.age --identity key.txt --config config/server-1.toml";
+        "mintmark backup restore cluster.age --key-file key.txt --config config/server-1.toml";
     let report = succeeds(&format!("{restore} {arguments} -o json"), directory);
     let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!(report["by_hand"], json!(listed));
@@ -91,7 +91,7 @@ fn what_cannot_be_replayed_is_listed_withdrawn_and_brought_back_as_advised() {
     let stand_in = stand_in["policy"].as_str().unwrap();
     assert!(stand_in.contains("lost in a restore"), "{stand_in}");
     std::fs::write(directory.join("stand-in.rego"), stand_in).unwrap();
-    succeeds("mintmark policy set stand-in.rego", directory);
+    succeeds("mintmark policy update stand-in.rego", directory);
 
     for command in changes {
         succeeds(command, directory);

@@ -69,7 +69,7 @@ pub async fn create(file: &Path, recipients: &[String], context: &Context) -> Re
         "file": file.to_string() => label("written");
         "bytes": bytes => label("bytes");
         "trust_domain_key_pin": pin;
-        _: format!("verify it: `mintmark backup verify {file} --identity KEY_FILE --pin {pin}`") => label("next");
+        _: format!("verify it: `mintmark backup verify {file} --key-file KEY_FILE --pin {pin}`") => label("next");
     })
 }
 

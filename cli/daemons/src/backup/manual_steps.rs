@@ -57,7 +57,7 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
              `mintmark agent ban`"
         ),
         ("agent.evict" | "agent.replace-key", _) => format!(
-            "evicted after the copy, but still listed: {named}. Run `mintmark agent evict ID` for each, unless it \
+            "evicted after the copy, but still listed: {named}. Run `mintmark agent delete ID` for each, unless it \
              should stay banned: an eviction lifts a ban"
         ),
         ("operator.suspend" | "operator.withhold", Withdrawn) => format!(
@@ -84,7 +84,7 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
             "the approval rule was changed after the copy: check `mintmark governance approvals`".to_owned()
         }
         ("policy.change", Withdrawn) => "the policy was changed after the copy, and everything that it governs is denied \
-             until you set it again on a server with `mintmark policy set`".to_owned(),
+             until you set it again on a server with `mintmark policy update`".to_owned(),
         ("policy.change", _) => "the policy was changed after the copy: check `mintmark policy show`".to_owned(),
         ("federation.update" | "federation.refresh", Withdrawn) => format!(
             "the federation with {named} is removed, because its bundle or endpoint changed after the copy. Ask \
@@ -99,10 +99,10 @@ fn advice(action: &str, remedy: Remedy, named: &str) -> String {
             "removed after the copy: {named}. If `mintmark cluster status` lists one, remove it again"
         ),
         ("issuer.update", Withdrawn) => format!(
-            "changed after the copy, and removed until you add them again with `mintmark issuer add`: {named}"
+            "changed after the copy, and removed until you add them again with `mintmark issuer create`: {named}"
         ),
         ("secret.rotate", Withdrawn) => format!(
-            "rotated after the copy, and deleted until you store them again with `mintmark secret put`: {named}"
+            "rotated after the copy, and deleted until you store them again with `mintmark secret create`: {named}"
         ),
         ("server.compromise" | "trust-domain-key.prepare", _) => {
             "the trust-domain key was replaced after the copy, and an attacker may have the restored one: follow \
@@ -126,10 +126,10 @@ mod tests {
             ("approvals.change", Narrowed, "check `mintmark governance"),
             ("approvals.change", Withdrawn, "the strictest rule"),
             ("policy.change", Unspecified, "`mintmark policy show`"),
-            ("policy.change", Withdrawn, "`mintmark policy set`"),
-            ("issuer.update", Withdrawn, "`mintmark issuer add`: it"),
+            ("policy.change", Withdrawn, "`mintmark policy update`"),
+            ("issuer.update", Withdrawn, "`mintmark issuer create`: it"),
             ("issuer.update", Unspecified, "failed to reapply"),
-            ("secret.rotate", Withdrawn, "`mintmark secret put`: it"),
+            ("secret.rotate", Withdrawn, "`mintmark secret create`: it"),
             ("entry.update", Withdrawn, "are deleted: it"),
             ("federation.refresh", Withdrawn, "with it is removed"),
             ("operator.withhold", Unspecified, "operator suspend`"),

@@ -46,7 +46,7 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     let fix = match cluster {
         Some(cluster) if cluster.is_supervisor_running(host) => cluster.new_token_command(),
         Some(cluster) => format!("{} && {start}", cluster.new_token_command()),
-        None => "run `mintmark token generate --spiffe-id NAME` on a server, with this node's previous name, then run the command that it prints on this node"
+        None => "run `mintmark token create --spiffe-id NAME` on a server, with this node's previous name, then run the command that it prints on this node"
             .to_owned(),
     };
     let what = format!("the agent is not running: {reason}");

@@ -94,7 +94,7 @@ fn differences(args: &DevArgs, plan: &DevClusterSpec) -> Vec<String> {
         shape.map(|shape| shape.pq.as_str().to_owned()),
     );
     compare(
-        "x509-ttl",
+        "x509-svid-ttl",
         args.x509_ttl.map(|ttl| ttl.to_string()),
         shape.map(|shape| shape.x509_ttl.to_string()),
     );
@@ -146,7 +146,7 @@ mod tests {
             "3",
             "--pq",
             "hybrid",
-            "--x509-ttl",
+            "--x509-svid-ttl",
             "30s",
             "--ca-ttl",
             "10m",
@@ -154,7 +154,7 @@ mod tests {
         let plan = plan(&made);
         assert!(differences(&args(&[]), &plan).is_empty());
         assert!(differences(&args(&made), &plan).is_empty());
-        let same = ["--x509-ttl", "30s", "--ca-ttl", "600s"];
+        let same = ["--x509-svid-ttl", "30s", "--ca-ttl", "600s"];
         assert!(differences(&args(&same), &plan).is_empty());
     }
 
@@ -165,7 +165,7 @@ mod tests {
             "1",
             "--pq",
             "off",
-            "--x509-ttl",
+            "--x509-svid-ttl",
             "2m",
             "--ca-ttl",
             "24h",
@@ -180,7 +180,7 @@ mod tests {
             "2",
             "--pq",
             "hybrid",
-            "--x509-ttl",
+            "--x509-svid-ttl",
             "1m",
             "--ca-ttl",
             "1h",
@@ -189,7 +189,7 @@ mod tests {
         let expected = [
             "--servers 2: it was created with 1",
             "--pq hybrid: it was created with off",
-            "--x509-ttl 60s: it was created with 120s",
+            "--x509-svid-ttl 60s: it was created with 120s",
             "--ca-ttl 3600s: it was created with 86400s",
         ];
         assert_eq!(found, expected);

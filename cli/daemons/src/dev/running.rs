@@ -237,7 +237,7 @@ fn is_denial(status: ExitStatus) -> bool {
 /// Builds the message for a denied agent: its error, and what still works.
 fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> String {
     format!(
-        "the agent exited: {}\n\x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\x20   mintmark audit tail\n\x20 To give this node a new identity, create a new token. The agent then restarts automatically:\n\x20   mintmark token generate --spiffe-id {} --write {}",
+        "the agent exited: {}\n\x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\x20   mintmark audit tail\n\x20 To give this node a new identity, create a new token. The agent then restarts automatically:\n\x20   mintmark token create --spiffe-id {} --write {}",
         read_exit_message(&layout.log_path(AGENT_NAME), disk),
         workload.node_alias,
         layout.join_token_path(AGENT_NAME).display(),

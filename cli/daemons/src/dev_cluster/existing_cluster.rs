@@ -42,7 +42,7 @@ impl ExistingDevCluster {
     /// Returns the command that creates a new join token for the agent. A running `mintmark dev` does the rest.
     pub(crate) fn new_token_command(&self) -> String {
         format!(
-            "mintmark token generate --spiffe-id spiffe://{}/node/dev --write {}",
+            "mintmark token create --spiffe-id spiffe://{}/node/dev --write {}",
             self.spec.trust_domain,
             quote_path(&self.layout.join_token_path(AGENT_NAME))
         )

@@ -57,7 +57,7 @@ struct NamedAgent {
 struct RemoteCommand {
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_id: Option<String>,
-    /// For `mintmark token revoke`.
+    /// For `mintmark token delete`.
     token_id: String,
     /// The command with the token inline, for scripts.
     command: String,
@@ -211,12 +211,12 @@ impl InitReport<'_> {
         part(&title, commands(agents));
         let title = "If you do not need a token, or this output reaches a log, revoke it. A server token gives access to \
                      all keys:";
-        let revoke = |line: &RemoteCommand| format!("  mintmark token revoke {}", line.token_id);
+        let revoke = |line: &RemoteCommand| format!("  mintmark token delete {}", line.token_id);
         part(title, servers.iter().chain(agents).map(revoke).collect());
         let named = document.named_agents.iter();
         let named = named.map(|one| format!("  {} is {}", one.spiffe_id, one.agent));
         let title = format!(
-            "Some agents have already joined. To add another node, choose a new name:\n  mintmark token generate --spiffe-id spiffe://{}/node/NAME",
+            "Some agents have already joined. To add another node, choose a new name:\n  mintmark token create --spiffe-id spiffe://{}/node/NAME",
             document.trust_domain
         );
         part(&title, named.collect());

@@ -56,11 +56,11 @@ fn fetch_finding(status: &Domain, now: Timestamp) -> Option<Finding> {
         false => format!("mintmark federation refresh {domain}"),
         true if uses_web_pki => format!(
             "ask its operators what changed. If their endpoint uses a private CA, add it to `federation.ca`. If \
-             they rebuilt their cluster, run `mintmark federation accept {domain} --bundle FILE` with their new \
+             they rebuilt their cluster, run `mintmark federation create {domain} --bundle FILE` with their new \
              bundle"
         ),
         true => format!(
-            "get a new invitation from its operators over an authenticated channel, and run `mintmark federation accept \
+            "get a new invitation from its operators over an authenticated channel, and run `mintmark federation create \
              {domain} --invitation FILE`. If they run SPIRE, pass their current bundle with `--bundle FILE` instead"
         ),
     };
@@ -89,7 +89,7 @@ fn keys_finding(status: &Domain) -> Option<Finding> {
     };
     let update = match status.endpoint {
         Some(_) => format!("mintmark federation refresh {domain}"),
-        None => format!("mintmark federation accept {domain} --bundle FILE"),
+        None => format!("mintmark federation create {domain} --bundle FILE"),
     };
     let fix = format!(
         "check that the source is a SPIFFE bundle, ask its operators to correct it, then run `{update}`"

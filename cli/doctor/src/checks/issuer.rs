@@ -167,7 +167,7 @@ fn token_finding(settings: &Settings) -> Option<Finding> {
         return Some(
             Finding::new(TOKENS_FINDING_ID, Severity::Warning, what)
                 .with_reason("a stolen token can be used until it expires, because external services do not learn of revocations")
-                .fix("mintmark cluster settings --ttl-jwt-svid 5m"),
+                .fix("mintmark cluster settings --jwt-svid-ttl 5m"),
         );
     }
     None

@@ -33,7 +33,7 @@ fn keys_finding(issuer: &TokenIssuer) -> Option<Finding> {
     let what = format!("issuer {} has unusable keys: {skipped}", issuer.name);
     let finding = Finding::new("issuer-keys", Severity::Warning, what)
         .with_reason("tokens signed with these keys are rejected")
-        .fix("fix the keys or remove them from the file, and run `mintmark issuer add` again with `--keys FILE \
+        .fix("fix the keys or remove them from the file, and run `mintmark issuer create` again with `--keys FILE \
              --replace`");
     Some(finding)
 }

@@ -56,7 +56,7 @@ pub async fn plan(
                 &file,
                 format!("secret {name} does not exist, and files cannot contain its value"),
             )
-            .with_next_step("store it first: `mintmark secret put NAME`")
+            .with_next_step("store it first: `mintmark secret create NAME`")
         })?;
         let allowed: Result<BTreeSet<_>, _> =
             allow.iter().map(|one| resolve(one, entries)).collect();

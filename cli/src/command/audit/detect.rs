@@ -62,7 +62,7 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
     }
     let what = format!("high or critical findings: {severe}");
     Err(Failure::new("MM-3680", Exit::Unhealthy, what).with_next_step(
-        "view the events with `mintmark audit tail`, and track notes and deadlines with `mintmark incident open`",
+        "view the events with `mintmark audit tail`, and track notes and deadlines with `mintmark incident create`",
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `mintmark federation accept`.
+//! `mintmark federation create`.
 //!
 //! The command is safe to repeat. An existing bundle is replaced only if it fails to authenticate the endpoint.
 
@@ -40,7 +40,7 @@ pub enum EndpointProfileArg {
     HttpsSpiffe,
 }
 
-/// Arguments of `mintmark federation accept`.
+/// Arguments of `mintmark federation create`.
 #[derive(Debug, Args)]
 pub struct AcceptArgs {
     /// Trust domain to federate with.
@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn fed_13_36_what_is_missing_is_asked_for_and_not_guessed() {
-        let start = "mintmark federation accept partner.test";
+        let start = "mintmark federation create partner.test";
         for rest in [
             "",
             " --url https://partner.test",

@@ -1,6 +1,6 @@
 //! The text form of an invitation.
 //!
-//! An invitation is one line that is also a valid `mintmark federation accept` command, as earlier releases expect. It
+//! An invitation is one line that is also a valid `mintmark federation create` command, as earlier releases expect. It
 //! comes from another organization, so [`parse_invitation`] reads it as data: it accepts only the options that
 //! [`format_invitation`] writes, and never a file name or a global option.
 
@@ -15,7 +15,7 @@ use mintmark_proto::mintmark::federation::v1::Invitation;
 pub fn format_invitation(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();
     let (domain, url) = (quote(&invitation.trust_domain), quote(&endpoint.url));
-    let start = format!("mintmark federation accept {domain} --url {url}");
+    let start = format!("mintmark federation create {domain} --url {url}");
     if endpoint.spiffe_id.is_empty() {
         return format!("{start} --profile https_web");
     }

@@ -52,7 +52,7 @@ pub fn entry_skip_reason(
     if let Some(method) = method.filter(|method| !COMPATIBLE_ATTESTORS.contains(&method.as_str())) {
         return Some(format!(
             "its parent is an agent that attested with {method}, and will have a different ID here: assign the \
-             node a name with `mintmark token generate --spiffe-id ID`, and use that name as the parent"
+             node a name with `mintmark token create --spiffe-id ID`, and use that name as the parent"
         ));
     }
     check_selectors(entry)
@@ -74,7 +74,7 @@ fn node_obstacle(entry: &EntryDocument) -> Option<String> {
     other.next().map(|method| {
         format!(
             "it is an alias for nodes that attested to SPIRE with {method}: when you migrate them, assign the \
-             alias with `mintmark token generate --spiffe-id ID`"
+             alias with `mintmark token create --spiffe-id ID`"
         )
     })
 }

@@ -1,4 +1,4 @@
-//! `mintmark token list` and `mintmark token revoke`.
+//! `mintmark token list` and `mintmark token delete`.
 //!
 //! A token's ID is its SHA-256, as in the audit log. A token that is given on the command line is hashed here, so it is
 //! neither sent to the server nor repeated in a message.
