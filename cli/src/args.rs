@@ -18,25 +18,23 @@ use crate::command;
     arg_required_else_help = true,
     after_help = "\
 Examples:
-  mintmark dev                                     try a cluster; Ctrl-C ends it
+  mintmark dev                                     start a local cluster; Ctrl-C stops it
   mintmark dev --exec -- ./run-tests.sh            run a command with an identity
-  mintmark init                                    set up the first server of a real cluster
+  mintmark init                                    set up the first production server
+  mintmark token create                            add a node
   mintmark entry create --parent-id spiffe://example.org/node/a \\
       --spiffe-id spiffe://example.org/web --selector unix:user:www-data
-  mintmark x509 fetch --write /run/web/tls         write certificate, key and bundle
+  mintmark x509 fetch --write /run/web/tls         write the certificate, key and bundle
   mintmark export --dir /etc/nginx/tls --reload nginx
-                                                   keep the certificate of a server current
-  mintmark explain --pid 4711                      why this process has an identity or not
-  mintmark audit verify                            verify the whole audit log
-  mintmark doctor                                  find out what is wrong or not yet safe
-  mintmark ui                                      find answers in the browser
+  mintmark explain --pid 4711                      find out why a process has no identity
+  mintmark audit list --changes --latest 10        see who changed what
 
 Exit codes:
-  0 done   1 failed   2 wrong usage or input   3 not found   4 denied   5 no answer, no quorum
-  6 conflict   7 timed out, outcome unknown   8 a check found a problem
+  0 success   1 failure   2 invalid usage or input   3 not found   4 denied
+  5 unreachable or no quorum   6 conflict   7 timed out, outcome unknown   8 a check found a problem
   126, 127 a wrapped command cannot be executed, or is not found
 
-Every error has a code. `mintmark help MM-1203` explains it."
+Add --help to any command for its flags and examples. To look up an error code, run `mintmark help MM-1203`."
 )]
 pub struct Cli {
     /// Flags accepted by every command.
@@ -47,7 +45,7 @@ pub struct Cli {
 }
 
 /// Footer that points from a command's help to the global flags.
-const GLOBAL_FLAGS: &str = "Every command also takes -o and the other flags of `mintmark --help`.";
+const GLOBAL_FLAGS: &str = "For global options such as --output, see `mintmark --help`.";
 
 /// Builds the command tree. Every command accepts the global flags, but only `mintmark --help` lists them, because
 /// elsewhere they would bury the command's own flags.
@@ -55,7 +53,7 @@ pub fn command() -> clap::Command {
     let command = Cli::command();
     let global = command.get_arguments().filter(|one| one.is_global_set());
     let global: Vec<Arg> = global.map(|one| one.clone().hide(true)).collect();
-    command.mut_subcommands(|inner| with_hidden(inner, &global))
+    groups::arrange(command.mut_subcommands(|inner| with_hidden(inner, &global)))
 }
 
 fn with_hidden(command: clap::Command, global: &[Arg]) -> clap::Command {
@@ -69,7 +67,7 @@ fn with_hidden(command: clap::Command, global: &[Arg]) -> clap::Command {
     // A command may shadow a global flag with its own.
     let others = global.iter().filter(|one| !ids.contains(one.get_id()));
     let command = command.args(others.cloned()).after_help(help);
-    command.mut_subcommands(|inner| with_hidden(inner, global))
+    command.mut_subcommands(|inner| verbs::verbs_first(with_hidden(inner, global)))
 }
 
 /// Joins each paragraph into one line, so that source line breaks do not interfere with clap's wrapping.
@@ -92,8 +90,11 @@ fn with_whole_paragraphs(help: &str) -> String {
 /// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
 pub struct GlobalArgs {
-    /// Output format.
+    /// Output format: table, wide (more columns), name (IDs only), json or yaml.
+    // Clap's own list of the values would switch the whole page to its long layout.
     #[arg(
+        hide_possible_values = true,
+        value_name = "FORMAT",
         short,
         long,
         global = true,
@@ -108,8 +109,10 @@ pub struct GlobalArgs {
     /// Omit table headers.
     #[arg(long, global = true, help_heading = "Output")]
     pub no_headers: bool,
-    /// When to use colour. Setting NO_COLOR disables it.
+    /// When to use colour: auto, always or never. Setting NO_COLOR disables it.
     #[arg(
+        hide_possible_values = true,
+        value_name = "WHEN",
         long,
         global = true,
         value_enum,
@@ -137,7 +140,7 @@ pub enum Color {
 /// Top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Set up a server on this machine, to create a new cluster or join an existing one.
+    /// Set up a server that creates or joins a cluster.
     #[cfg(feature = "daemons")]
     Init(daemons::init::InitArgs),
     /// Run a local cluster and agent for development and testing.
@@ -147,74 +150,74 @@ pub enum Command {
     #[command(subcommand)]
     #[cfg(feature = "daemons")]
     Server(daemons::daemon::ServerCommand),
-    /// Run and manage node agents.
+    /// Set up, list, ban and delete node agents.
     #[command(subcommand)]
     Agent(command::agent::AgentCommand),
     /// Register workloads and manage their entries.
     #[command(subcommand)]
     Entry(command::entry::EntryCommand),
-    /// Make the cluster match YAML files of entries, grants, issuers, federations, settings, policy and secret access.
+    /// Make the cluster match YAML files.
     Apply(command::apply::ApplyArgs),
-    /// Show how the cluster differs from the files of `mintmark apply`.
+    /// Show how the cluster differs from YAML files.
     Diff(command::apply::DiffArgs),
-    /// Print the cluster's configuration in the format of `mintmark apply`.
+    /// Print the cluster's configuration as YAML.
     Dump(command::apply::dump::DumpArgs),
-    /// Create, list and revoke join tokens for agents and servers.
+    /// Create join tokens to add a node or a server.
     #[command(subcommand)]
     Token(command::token::TokenCommand),
-    /// Enrol machines by their TPM, so that they join without a token.
+    /// Enrol nodes by their TPM, so that they join without a token.
     #[command(subcommand)]
     Tpm(command::tpm::TpmCommand),
-    /// Connect Kubernetes clusters, and assign identities to them.
+    /// Connect Kubernetes clusters.
     #[command(subcommand)]
     Kubernetes(command::kubernetes::KubernetesCommand),
-    /// Show the trust bundle.
+    /// Print the trust bundle, which contains the CA certificates.
     #[command(subcommand)]
     Bundle(command::bundle::BundleCommand),
-    /// Fetch, mint, inspect and verify X.509-SVIDs.
+    /// Fetch, mint, inspect and verify certificates (X.509-SVIDs).
     #[command(subcommand)]
     X509(command::x509::X509Command),
-    /// Keep certificate files up to date for services such as nginx, and reload them on renewal.
+    /// Keep certificate files up to date for nginx and other services.
     Export(svid_files::export::ExportArgs),
     /// Fetch, mint and validate JWT-SVIDs.
     #[command(subcommand)]
     Jwt(command::jwt::JwtCommand),
-    /// Configure external services to trust this cluster's JWT-SVIDs.
+    /// Configure AWS, Vault and other services to trust JWT-SVIDs.
     #[command(subcommand)]
     Oidc(command::oidc::OidcCommand),
-    /// Run a command with an SVID obtained by token exchange, for example in a CI job with no agent.
+    /// Exchange a CI job's token for an SVID, without an agent.
     Exchange(svid_files::exchange::ExchangeArgs),
     /// Run a command with secrets from the cluster, OpenBao or Vault.
     Run(svid_files::run::RunArgs),
     /// Store secrets and control which workloads can read them.
     #[command(subcommand)]
     Secret(command::secret::SecretCommand),
-    /// Manage the issuers whose tokens can be exchanged for SVIDs.
+    /// Trust token issuers such as GitHub Actions and GitLab CI.
     #[command(subcommand)]
     Issuer(command::issuer::IssuerCommand),
     /// Allow workloads to act on your behalf at other services.
     #[command(subcommand)]
     Delegation(command::delegation::DelegationCommand),
-    /// List, rotate and revoke signing authorities.
+    /// List, rotate and revoke the CAs and JWT signing keys.
     #[command(subcommand)]
     Authority(command::authority::AuthorityCommand),
-    /// Inspect and manage the cluster and its servers.
+    /// Show cluster health, change settings and remove servers.
     #[command(subcommand)]
     Cluster(command::cluster::ClusterCommand),
-    /// Create, verify and restore encrypted backups of the cluster.
+    /// Create, verify and restore encrypted backups.
     #[command(subcommand)]
     #[cfg(feature = "daemons")]
     Backup(command::backup::BackupCommand),
     /// Manage federation with other trust domains.
     #[command(subcommand)]
     Federation(command::federation::FederationCommand),
-    /// Import entries, authorities and federations from a SPIRE server.
+    /// Import entries, authorities and federations from SPIRE.
     #[command(subcommand)]
     Import(command::import::ImportCommand),
     /// Enable role-based access control and configure approvals.
     #[command(subcommand)]
     Governance(command::governance::GovernanceCommand),
-    /// Grant and revoke operator roles.
+    /// Grant roles to users, groups and API keys.
     #[command(subcommand)]
     Grant(command::grant::GrantCommand),
     /// Review and confirm role grants.
@@ -226,10 +229,10 @@ pub enum Command {
     /// Review, approve and deny requests for critical actions.
     #[command(subcommand)]
     Request(command::request::RequestCommand),
-    /// Manage the WebAuthn authenticators used for approvals, such as security keys.
+    /// Register security keys and other authenticators for approvals.
     #[command(subcommand)]
     Authenticator(command::authenticator::AuthenticatorCommand),
-    /// Manage the Rego policy that denies actions or requires approval for them.
+    /// Deny actions or require approval with a Rego policy.
     #[command(subcommand)]
     Policy(command::policy::PolicyCommand),
     /// Search, export and verify the audit log.
@@ -241,16 +244,16 @@ pub enum Command {
     /// Track the deadlines, notes and evidence of security incidents.
     #[command(subcommand)]
     Incident(command::incident::IncidentCommand),
-    /// Run a witness that verifies that other clusters' audit logs are append-only.
+    /// Cosign other clusters' audit logs as an independent witness.
     #[command(subcommand)]
     Witness(command::witness::WitnessCommand),
-    /// Explain which identities a process or user receives, or which workloads receive an identity.
+    /// Explain why a workload does or does not get an identity.
     Explain(command::explain::ExplainArgs),
-    /// Diagnose faults and insecure settings in the cluster and in the local server and agent.
+    /// Diagnose faults and insecure settings.
     Doctor(mintmark_doctor::command::DoctorArgs),
     /// List upcoming expirations and their impact.
     Expiring(command::expiring::ExpiringArgs),
-    /// Open a web console for browsing identities, expirations and changes.
+    /// Open the web console.
     Ui(command::ui::UiArgs),
     /// Validate configuration files.
     #[command(subcommand)]
@@ -282,10 +285,16 @@ pub enum Command {
     Unavailable(crate::without_daemons::TopLevelCommand),
 }
 
+#[cfg(test)]
+#[cfg(feature = "daemons")]
+mod conventions;
+mod groups;
 pub mod hints;
 #[cfg(test)]
 #[cfg(feature = "daemons")]
 mod mentions;
+mod verbs;
+
 #[cfg(test)]
 mod tests {
     use clap::FromArgMatches as _;

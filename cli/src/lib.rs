@@ -24,7 +24,7 @@ use args::{Cli, Color, Command};
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{FromArgMatches as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
 use command::report::ReportCommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Output, OutputFormat, print_error};
@@ -283,7 +283,7 @@ async fn run(cli: Cli) -> Result<u8, Failure> {
         Command::Context(args) => command::context::run(args, context).await,
         Command::Relay(args) => command::relay::run(args, context).await,
         Command::Version => command::version::run(context),
-        Command::Completions(args) => command::completions::run(&args, args::command(), context),
+        Command::Completions(args) => command::completions::run(&args, &Cli::command(), context),
         Command::Man(args) => command::man::run(&args, args::command(), context),
     }
     .map(|()| 0)

@@ -5,8 +5,10 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use mintmark_runtime::config::closest_word;
 
+use super::verbs;
+
 /// Command names from other tools, and their equivalents here.
-const COMMAND_SYNONYMS: [(&str, &str); 21] = [
+const COMMAND_SYNONYMS: [(&str, &str); 22] = [
     ("status", "mintmark cluster status"),
     ("healthcheck", "mintmark doctor"),
     ("dashboard", "mintmark ui"),
@@ -19,34 +21,28 @@ const COMMAND_SYNONYMS: [(&str, &str); 21] = [
     ("list", "mintmark entry list"),
     ("create", "mintmark entry create"),
     ("register", "mintmark entry create"),
-    ("entry add", "mintmark entry create"),
-    ("entry remove", "mintmark entry delete"),
-    ("entry rm", "mintmark entry delete"),
     ("cluster show", "mintmark cluster status"),
     ("cluster list", "mintmark cluster status"),
+    ("cluster update", "mintmark cluster settings"),
+    ("server list", "mintmark cluster status"),
+    ("server create", "mintmark token server"),
+    ("server delete", "mintmark cluster remove"),
     ("inspect", "mintmark x509 inspect"),
     ("x509 show", "mintmark x509 inspect"),
     ("x509 view", "mintmark x509 inspect"),
     ("x509 print", "mintmark x509 inspect"),
 ];
 
+const HOW_TO_STOP: &str =
+    "press Ctrl-C to stop `mintmark dev`, or use `systemctl stop` for an installed daemon";
+
 /// Commands that have no equivalent, and the suggested alternatives.
-const MISSING_COMMAND_HINTS: [(&str, &str); 4] = [
-    (
-        "stop",
-        "stop `mintmark dev` with Ctrl-C, or an installed daemon with `systemctl stop`",
-    ),
-    (
-        "down",
-        "stop `mintmark dev` with Ctrl-C, or an installed daemon with `systemctl stop`",
-    ),
+const MISSING_COMMAND_HINTS: [(&str, &str); 3] = [
+    ("stop", HOW_TO_STOP),
+    ("down", HOW_TO_STOP),
     (
         "agent unban",
-        "a banned node can rejoin with a new token: `mintmark token generate`",
-    ),
-    (
-        "agent delete",
-        "`mintmark agent evict` removes an agent, and `mintmark agent ban` prevents it from attesting again",
+        "`mintmark agent delete` lifts the ban; the node can then attest again, or join with a new token",
     ),
 ];
 
@@ -105,7 +101,7 @@ fn command(words: &[&str], invalid: &str) -> Option<String> {
     let at = words.iter().position(|word| *word == invalid)?;
     let typed = words.get(..=at)?.join(" ");
     if let Some((_, here)) = COMMAND_SYNONYMS.iter().find(|(other, _)| *other == typed) {
-        return Some(format!("that is `{here}`"));
+        return Some(format!("use `{here}`"));
     }
     if let Some((_, advice)) = MISSING_COMMAND_HINTS
         .iter()
@@ -113,7 +109,16 @@ fn command(words: &[&str], invalid: &str) -> Option<String> {
     {
         return Some((*advice).to_owned());
     }
-    None
+    let [resource, _] = words.get(..=at)? else {
+        return None;
+    };
+    let verb = verbs::standard_verb(invalid).unwrap_or(invalid);
+    if let Some(reason) = verbs::reason_for_absence(&format!("{resource} {verb}")) {
+        return Some(reason.to_owned());
+    }
+    let all = super::command();
+    all.find_subcommand(resource)?.find_subcommand(verb)?;
+    Some(format!("use `{} {resource} {verb}`", all.get_name()))
 }
 
 /// Finds the closest command name. Clap misses transposed letters in short words.
@@ -186,8 +191,11 @@ mod tests {
             ("dev --exec ./run-tests.sh", "--exec -- ./run-tests.sh"),
             ("entry create --selectr unix:uid:1", "'--selector'"),
             ("dve", "`dev`"),
+            ("grant rm x", "`mintmark grant delete`"),
+            ("operator delete x", "`mintmark operator suspend`"),
+            ("operator remove x", "`mintmark operator suspend`"),
             ("agent lsit", "'list'"),
-            ("agent unban x", "`mintmark token generate`"),
+            ("agent unban x", "`mintmark agent delete`"),
             ("dev --trustdomain a.test", "'--trust-domain'"),
             ("explain --user nobody", "--uid $(id -u NAME)"),
             ("audit tail --since 5m", "`mintmark audit list --since 5m`"),

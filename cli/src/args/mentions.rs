@@ -188,9 +188,66 @@ fn every_command_that_is_named_exists() {
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
     assert!(named.len() > 80, "{} commands were found", named.len());
-    for known in ["token generate", "cluster authorities", "dev --servers 3"] {
+    for known in ["token create", "authority list", "dev --servers 3"] {
         let words: Vec<String> = known.split(' ').map(str::to_owned).collect();
         assert!(named.contains(&words), "{known} was not found");
+    }
+}
+
+/// Files that name released spellings on purpose.
+const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
+    // The list of aliases, and documents about earlier releases.
+    "docs/guides/cli.md",
+    "docs/upgrading.md",
+    "docs/decisions",
+    "docs/record",
+    // Scripts extract the printed command, and a colleague may run it with an older client.
+    "cli/common/src/invitation.rs",
+    // Texts that become part of the replicated state.
+    "ca-server/backup/src/restore/denials/rules.rs",
+    "ca-server/state/src/authorities/foreign_authorities.rs",
+];
+
+/// Returns the first word that works but is missing from the help.
+fn hidden_spelling<'a>(root: &clap::Command, words: &'a [String]) -> Option<&'a String> {
+    let mut command = root;
+    words.iter().find(|word| {
+        if let Some(inner) = command.find_subcommand(word) {
+            command = inner;
+            return inner.get_name() != word.as_str();
+        }
+        let mut aliases = command
+            .get_arguments()
+            .filter_map(clap::Arg::get_all_aliases);
+        word.strip_prefix("--")
+            .is_some_and(|flag| aliases.any(|aliases| aliases.contains(&flag)))
+    })
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "tests")]
+fn messages_and_documents_use_the_spellings_of_the_help() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut files = Vec::new();
+    for source in SOURCES {
+        texts(&root.join(source), &mut files);
+    }
+    let allowed = RELEASED_SPELLINGS_ALLOWED.map(|path| root.join(path));
+    files.retain(|file| !allowed.iter().any(|path| file.starts_with(path)));
+    let (command, mut faults) = (Cli::command(), Vec::new());
+    for file in files.iter().filter(|file| !file.ends_with(THIS_FILE)) {
+        let text = std::fs::read_to_string(file).unwrap();
+        for mention in mentions(&file.display().to_string(), &text) {
+            let word = hidden_spelling(&command, &mention.words);
+            faults.extend(word.map(|word| format!("{word} in {mention:?}")));
+        }
+    }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    for (line, hidden) in [
+        ("token generate", "generate"),
+        ("dev --x509-ttl 1m", "--x509-ttl"),
+    ] {
+        assert_eq!(hidden_spelling(&command, &words(line)).unwrap(), hidden);
     }
 }
 

@@ -1,5 +1,6 @@
 //! `mintmark man`: generates a man page for each command.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -18,20 +19,25 @@ pub struct ManArgs {
 
 pub fn run(args: &ManArgs, command: clap::Command, context: &Context) -> Result<(), Failure> {
     context.make_directory(&args.directory, MODE_PARENT_DIRECTORY)?;
-    let mut command = command.disable_help_subcommand(true);
-    command.build();
-    write(&command, args, context)
-}
-
-fn write(command: &clap::Command, args: &ManArgs, context: &Context) -> Result<(), Failure> {
-    for below in command.get_subcommands().filter(|one| !one.is_hide_set()) {
-        write(below, args, context)?;
-    }
-    let page = Man::new(command.clone());
-    let mut text = Vec::new();
-    page.render(&mut text).map_err(|e| {
+    let pages = pages(command).map_err(|e| {
         Failure::new("MM-3002", Exit::Failure, "cannot generate a man page").with_cause(&e)
     })?;
-    let path = args.directory.join(page.get_filename());
-    context.write(&path, &String::from_utf8_lossy(&text), MODE_PUBLIC)
+    for (name, text) in pages {
+        context.write(&args.directory.join(name), &text, MODE_PUBLIC)?;
+    }
+    Ok(())
+}
+
+/// Renders a page for each command that the help lists, keyed by file name.
+pub fn pages(root: clap::Command) -> std::io::Result<BTreeMap<String, String>> {
+    let mut root = root.disable_help_subcommand(true);
+    root.build();
+    let (mut pages, mut pending) = (BTreeMap::new(), vec![&root]);
+    while let Some(command) = pending.pop() {
+        pending.extend(command.get_subcommands().filter(|one| !one.is_hide_set()));
+        let (page, mut text) = (Man::new(command.clone()), Vec::new());
+        page.render(&mut text)?;
+        pages.insert(page.get_filename(), String::from_utf8_lossy(&text).into());
+    }
+    Ok(pages)
 }
