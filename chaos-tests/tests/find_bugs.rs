@@ -176,6 +176,8 @@ fn passes(filter: &str, bug: &str) -> bool {
         Command::new(tests)
             .arg(filter)
             .env("MINTMARK_BUG", bug)
+            // A sample of the cases may miss the bug.
+            .env("MINTMARK_EXHAUSTIVE", "1")
             .env("PROPTEST_MAX_SHRINK_ITERS", "0")
             .env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1")
             .output()
