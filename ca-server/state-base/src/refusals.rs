@@ -501,8 +501,8 @@ impl CommandRefusal {
 
     /// Refuses a command that is invalid regardless of the state, so a retry is refused again.
     ///
-    /// Formats up to 4 store this message. It must not be reworded, nor may errors from other crates that are passed in
-    /// here.
+    /// Formats up to 4 store this message, and every format stores it as the result of an approved request. It must not
+    /// be reworded, nor may errors from other crates that are passed in here, including their causes.
     pub fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Refusal::Invalid, detail)
     }

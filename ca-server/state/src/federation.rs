@@ -317,7 +317,7 @@ impl State {
         }
         if known.is_none() && endpoint.is_none() && bundle.is_none() {
             return Err(CommandRefusal::invalid(
-                "an endpoint or a bundle is required",
+                "there is neither an endpoint nor a bundle",
             ));
         }
         let action = match &known {
@@ -380,7 +380,7 @@ impl State {
             domain.map_err(|error| CommandRefusal::invalid(format!("trust_domain: {error}")))?;
         match domain == *self.require_trust_domain()? {
             true => Err(CommandRefusal::invalid(
-                "a trust domain cannot federate with itself",
+                "a trust domain does not federate with itself",
             )),
             false => Ok(domain),
         }

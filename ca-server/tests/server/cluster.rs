@@ -221,7 +221,7 @@ async fn a_server_with_another_pin_does_not_send_its_token() {
     let mut second_home = joining(&first, &made, "second");
     let error = second_home.try_start().await.unwrap_err();
     let text = mintmark_runtime::error_text::describe_with_causes(&error);
-    assert!(text.contains("not the pinned one"), "{text}");
+    assert!(text.contains("does not match the pin"), "{text}");
     // The token is still valid, because it was never sent.
     second_home.raw.join.as_mut().unwrap().pin = hex::encode(right);
     let second = second_home.ready().await;

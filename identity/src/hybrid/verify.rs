@@ -43,7 +43,8 @@ pub enum HybridError {
     #[error("alternative signature algorithm does not match the issuer's alternative key")]
     AlgorithmMismatch,
     /// The algorithm is not ML-DSA-44, -65 or -87 without parameters.
-    #[error("alternative key uses an unknown algorithm")]
+    // Do not reword: the replicated state can store this text as the cause of an `AnchorError`.
+    #[error("alternative key is of an unknown algorithm")]
     UnknownAlgorithm,
     /// The alternative signature does not verify with the issuer's alternative key.
     #[error("invalid alternative signature")]

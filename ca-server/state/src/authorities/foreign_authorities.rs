@@ -146,7 +146,7 @@ impl State {
         let known = self.authorities.foreign().count();
         if known.saturating_add(new.len()) > FOREIGN_AUTHORITIES_MAX {
             return Err(CommandRefusal::invalid(format!(
-                "the bundle would contain more than {FOREIGN_AUTHORITIES_MAX} foreign authorities"
+                "there would be more than {FOREIGN_AUTHORITIES_MAX} authorities of others in the bundle"
             )));
         }
         for authority in &new {

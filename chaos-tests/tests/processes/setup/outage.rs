@@ -145,7 +145,7 @@ fn a_server_that_is_down_for_maintenance_is_to_be_started_and_no_other_can_be_re
     assert_eq!(code(&removed), 0, "{}", complaint(&removed));
     let said = String::from_utf8(removed.stdout).unwrap();
     assert!(
-        said.contains("two voting servers, and both must be running"),
+        said.contains("two voting servers: if either fails"),
         "{said}"
     );
     ends(&site, started);

@@ -67,8 +67,7 @@ impl State {
             return Err(CommandRefusal::invalid(detail));
         }
         let assertion = new.assertion.as_ref();
-        let assertion = assertion
-            .ok_or_else(|| CommandRefusal::invalid("the authenticator's signature is missing"))?;
+        let assertion = assertion.ok_or_else(|| CommandRefusal::invalid("nothing is signed"))?;
         self.verify_assertion(
             assertion,
             &new.public_key,
