@@ -161,6 +161,20 @@ fn files_that_only_a_running_server_opens_are_read() {
 }
 
 #[test]
+fn a_sink_filter_that_matches_no_action_is_flagged() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, log) = (folder.path().join("server.toml"), folder.path().join("log"));
+    for (action, is_flagged) in [("entry.craete", true), ("entry.create", false)] {
+        let sink = format!("audit.file = [{{ path = {log:?}, actions = ['{action}'] }}]\n");
+        std::fs::write(&file, sink + SERVER).unwrap();
+        let checked = mintmark(&["config", "check"], &file);
+        let said = complaint(&checked);
+        assert_eq!(code(&checked), 0, "{said}");
+        assert_eq!(said.contains("`entry.create`"), is_flagged, "{said}");
+    }
+}
+
+#[test]
 fn agent_init_reports_flags_that_an_existing_file_overrides() {
     let folder = tempfile::tempdir().unwrap();
     let init = |flags: &str| {

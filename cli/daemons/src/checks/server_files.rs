@@ -1,10 +1,12 @@
-//! Loads a server's web certificates, detection rules and key-encryption key with the server's own code.
+//! Loads a server's web certificates, detection rules and key-encryption key with the server's own code, and
+//! checks the filters of its audit sinks.
 
 use std::path::Path;
 
 use ca_server::app::vault_file;
 use ca_server::config::Config;
 use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_events::action::unknown_action;
 use mintmark_events::detection::builtin::read_rules;
 use mintmark_federation::web_certificate::WebCertificate;
 use mintmark_runtime::error_text::describe_with_causes;
@@ -51,6 +53,7 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
                 .fix("correct the rule, or `detections_dir`")
         }));
     }
+    findings.extend(unmatched_sink_filters(config));
     let vault = vault_file(&config.keys_dir);
     // Before the first start there is no vault to try the key on.
     if let KekSource::File(key) = &config.kek
@@ -94,6 +97,17 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
         );
     }
     findings
+}
+
+fn unmatched_sink_filters(config: &Config) -> impl Iterator<Item = Finding> {
+    let filters = config.sinks.iter().map(|sink| &sink.actions);
+    let patterns = filters.flat_map(|filter| filter.only.iter().chain(&filter.except));
+    let problems = patterns.filter_map(|pattern| unknown_action(pattern));
+    problems.map(|problem| {
+        Finding::new("files", Severity::Warning, problem)
+            .with_reason("that filter of an audit sink never matches")
+            .fix("correct `actions` or `except_actions` under `[audit]`")
+    })
 }
 
 fn is_key(bytes: &[u8]) -> bool {
