@@ -58,11 +58,17 @@ impl State {
                 first_refusal(&state.rehearse_approved(&id, &actor, &action, now))
             };
             if let Some(used) = &mut copy {
-                attempt(used)?;
+                let detail = attempt(used)?;
+                if copies >= COPIES_MAX {
+                    let check = format!("mintmark request show {}", request.id);
+                    return Some(format!(
+                        "{detail} (another pending request may be the cause: check with `{check}`)"
+                    ));
+                }
             }
             // A refusal counts only on a fresh copy, because an earlier attempt may have caused it.
             copies = copies.saturating_add(1);
-            (copies <= COPIES_MAX).then(|| attempt(copy.insert(self.clone())))?
+            attempt(copy.insert(self.clone()))
         };
         let pending = requests.iter().filter(|one| is_pending(one));
         let obstacles = pending.filter_map(|request| {
