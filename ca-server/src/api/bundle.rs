@@ -5,7 +5,7 @@
 //! `foreign_authorities` for appending another server's authorities.
 
 mod federated;
-mod foreign_authorities;
+pub(super) mod foreign_authorities;
 
 use mintmark_access::{Action, CallerIdentity};
 use mintmark_proto::convert::bundle::bundle_to_spire;

@@ -222,12 +222,7 @@ pub async fn update_settings(
     read.map_err(|_| ApiError::StaleState)?;
     let before = guard.consensus.read(|state| state.settings().cloned());
     let before = before.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
-    let after = settings_update
-        .applied_to(&before)
-        .map_err(|error| ApiError::Refused {
-            kind: Refusal::Invalid,
-            detail: error.message_with_config_keys(),
-        })?;
+    let after = settings_after(settings_update, &before)?;
     if after == before {
         return Ok((before, after));
     }
@@ -240,6 +235,19 @@ pub async fn update_settings(
     guard.propose(proposer, body, None).await?;
     let revision = before.revision.saturating_add(1);
     Ok((before, Settings { revision, ..after }))
+}
+
+/// Returns the settings that an update results in.
+///
+/// # Errors
+/// Fails if the TTLs would be inconsistent.
+pub fn settings_after(update: &SettingsUpdate, before: &Settings) -> Result<Settings, ApiError> {
+    update
+        .applied_to(before)
+        .map_err(|error| ApiError::Refused {
+            kind: Refusal::Invalid,
+            detail: error.message_with_config_keys(),
+        })
 }
 
 /// Settings that differ between a server's file and the cluster, with the command that aligns them.
@@ -291,7 +299,11 @@ impl ConfigDrift {
 /// Formats a change as a shell-quoted command-line flag.
 fn flag(change: &SettingChange) -> String {
     let name = change.key.trim_start_matches("settings.");
-    let name = name.replace(['.', '_'], "-");
+    let name = match name.strip_prefix("ttl.") {
+        Some(subject) => format!("{subject}_ttl"),
+        None => name.replace("_life", "_ttl"),
+    }
+    .replace(['.', '_'], "-");
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ":/.-".contains(c);
     if change.after.chars().all(is_plain) {
         return format!("--{name} {}", change.after);
@@ -367,7 +379,7 @@ mod tests {
             "ttl.x509_svid is \"1h\" in the cluster and \"30m\" in the file; \
              settings.jwt_issuer is \"\" in the cluster and \"it's us\" in the file"
         );
-        let flags = r"--ttl-x509-svid 30m --jwt-issuer 'it'\''s us'";
+        let flags = r"--x509-svid-ttl 30m --jwt-issuer 'it'\''s us'";
         assert_eq!(difference.fix_command, format!("{COMMAND} {flags}"));
     }
 
@@ -375,7 +387,7 @@ mod tests {
     fn the_command_also_changes_lifetimes_that_would_not_fit_any_more() {
         let shorter = file("ttl.ca = \"1h\"");
         let difference = ConfigDrift::between(&shorter, &cluster()).unwrap();
-        let flags = "--ttl-ca 1h --ttl-x509-svid 10m --ttl-agent-svid 10m";
+        let flags = "--ca-ttl 1h --x509-svid-ttl 10m --agent-svid-ttl 10m";
         assert_eq!(difference.fix_command, format!("{COMMAND} {flags}"));
     }
 }

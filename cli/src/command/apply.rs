@@ -13,6 +13,7 @@ mod issuers;
 mod pending;
 mod plan;
 mod policy;
+mod rehearse;
 mod report;
 mod secrets;
 mod settings;
@@ -50,7 +51,7 @@ struct FilesArgs {
     prune: bool,
     /// Maximum number of objects of each kind that --prune may delete (default: 10 or a quarter of those that the files
     /// own, whichever is greater).
-    #[arg(long, value_name = "NUMBER", requires = "prune")]
+    #[arg(long, value_name = "COUNT", requires = "prune")]
     prune_max: Option<usize>,
 }
 
@@ -62,7 +63,7 @@ without it. `docs/guides/configuration-as-code.md` describes the format, and `mi
 
 Exit codes:
   0 the cluster matches the files      8 changes await approval, or a dry run found differences
-  1 some changes failed, or would      2 the files are invalid, and nothing was changed
+  1 some changes failed or would fail  2 the files are invalid, and nothing was changed
 
 Examples:
   mintmark apply -f config --dry-run
@@ -78,7 +79,7 @@ pub struct ApplyArgs {
 /// Arguments of `mintmark diff`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The exit code is 0 if the cluster matches the files, 8 if it differs, and 1 if it would refuse a change.
+The exit code is 0 if the cluster matches the files, 8 if it differs, and 1 if the cluster would reject a change.
 
 Example:
   mintmark diff -f config --prune")]
@@ -106,7 +107,7 @@ pub async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
 pub async fn diff(args: DiffArgs, context: &Context) -> Result<(), Failure> {
     let (mut plan, target) = Box::pin(make_plan(&args.files, context)).await?;
     if plan.refusal.is_none() {
-        Box::pin(execute::rehearse(&mut plan.changes, &target)).await?;
+        Box::pin(rehearse::rehearse(&mut plan.changes, &target)).await?;
     }
     report::print(&plan, true, context)?;
     let refusal = plan.refusal.take();

@@ -565,6 +565,50 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
 }
 
 #[test]
+fn a_dry_run_refuses_every_kind_of_change_that_the_real_run_refuses() {
+    let cluster = Cluster::start();
+    cluster.write_everything();
+    cluster.sign_in();
+    let deny_all = "package mintmark\ndeny contains \"frozen\" if true\n";
+    cluster.write("frozen.rego", deny_all);
+    cluster.run(0, "policy set frozen.rego");
+    let failures = |line: &str| {
+        let mut changes = cluster.changes(1, line);
+        changes.retain(|one| one.starts_with("failed") || one.starts_with("skipped"));
+        changes
+    };
+    let predicted = failures("apply -f config --dry-run --context ci");
+    for kind in ["issuer", "federation", "grant"] {
+        let failure = format!("failed create {kind}");
+        assert!(predicted.contains(&failure), "{predicted:?}");
+    }
+    assert_eq!(predicted, failures("apply -f config --context ci"));
+
+    let spire = r#"[{"trust_domain": "other.test", "bundle_endpoint_url": "https://127.0.0.1:1", "https_web": {}}]"#;
+    cluster.write("spire.json", spire);
+    for flag in [" --dry-run", ""] {
+        let report = cluster.json(0, &format!("import spire spire.json --context ci{flag}"));
+        assert!(
+            report["left_out"].to_string().contains("frozen"),
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn a_dry_run_checks_an_entry_under_an_issuer_of_the_same_run() {
+    let cluster = Cluster::start();
+    let rejected = entry("job", "").replace("/node", "/spire/issuer/github");
+    cluster.write(
+        "a.yaml",
+        format!("issuers:\n- name: github\nentries:\n{rejected}"),
+    );
+    for line in ["apply -f a.yaml --dry-run", "apply -f a.yaml"] {
+        assert_eq!(cluster.changes(1, line)[1], "failed create entry", "{line}");
+    }
+}
+
+#[test]
 fn a_request_that_cannot_succeed_is_flagged_when_it_is_opened_and_shown() {
     let cluster = Cluster::start();
     cluster.sign_in();
@@ -630,4 +674,20 @@ fn a_request_that_cannot_succeed_is_flagged_when_it_is_opened_and_shown() {
         "apply -f entries.yaml --context ci",
         "the cluster would refuse it",
     );
+}
+
+#[test]
+fn every_request_that_the_cluster_would_refuse_is_flagged_in_the_list() {
+    let cluster = Cluster::start();
+    cluster.sign_in();
+    cluster.run(0, "governance approvals --require 1");
+    for number in 0..6 {
+        let reserved = entry(&format!("mintmark/operator/x{number}"), ", admin: true");
+        cluster.write("entries.yaml", format!("entries:\n{reserved}"));
+        cluster.run(8, "apply -f entries.yaml --context ci");
+    }
+    let requests = cluster.json(0, "request list");
+    let is_refused = |one: &&Value| one["obstacle"].to_string().contains("would refuse");
+    let refused = requests.as_array().unwrap().iter().filter(is_refused);
+    assert_eq!(refused.count(), 6, "{requests}");
 }

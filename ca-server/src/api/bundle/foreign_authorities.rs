@@ -23,6 +23,18 @@ pub(super) async fn append(
     permit: &Permit,
     request: &wire::AppendBundleRequest,
 ) -> Result<(), ApiError> {
+    if let Some(body) = append_command(guard, permit, request)? {
+        guard.propose(permit.proposer(), body, None).await?;
+    }
+    Ok(())
+}
+
+/// Validates the request's authorities. Returns `None` if the bundle already has them.
+pub(in crate::api) fn append_command(
+    guard: &RequestGuard,
+    permit: &Permit,
+    request: &wire::AppendBundleRequest,
+) -> Result<Option<command::Body>, ApiError> {
     if !request.wit_authorities.is_empty() {
         return Err(ApiError::invalid(
             "wit_authorities",
@@ -55,7 +67,7 @@ pub(super) async fn append(
         .consensus
         .read(|state| state.new_foreign_authorities(offered, now));
     if authorities.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     // Workloads receive these with their own SVIDs, and a strict parser would reject the whole response.
     let certificates = authorities.iter().map(|one| &one.certificate);
@@ -76,8 +88,7 @@ pub(super) async fn append(
         }
     }
     let body = command::Body::AppendAuthorities(AppendAuthorities { authorities });
-    let proposer = permit.proposer();
-    guard.propose(proposer, body, None).await.map(drop)
+    Ok(Some(body))
 }
 
 fn x509_authority(anchor: &BundleCertificate) -> Result<Authority, ApiError> {

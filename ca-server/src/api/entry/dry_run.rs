@@ -1,6 +1,8 @@
-//! Dry runs of entry changes.
+//! Dry runs of entry changes, and of the other changes that come with them.
 //!
 //! A change goes through the same validation, policy and `apply()` rules as a real one, but on a copy of the state.
+
+mod other_changes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use mintmark_access::{Caller, Permit};
 use mintmark_governance::role::Permission;
 use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
 use mintmark_proto::mintmark::cluster::v1::check_entries_response as response;
+use mintmark_proto::mintmark::cluster::v1::other_change::Stage;
 use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, CheckEntriesResponse};
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -21,6 +24,7 @@ use mintmark_proto::spire::types;
 use mintmark_state::{FORMAT_GUARDS, State};
 use prost::Message;
 
+use self::other_changes::OtherChanges;
 use super::batch::{EntryIdSource, ItemOutcome, check_batch_size, merge, parts, sort};
 use super::{EntryService, parse_id};
 use crate::request::error::ApiError;
@@ -43,9 +47,18 @@ impl EntryService {
             request.create.len(),
             request.update.len(),
             request.delete.len(),
+            request.others.len(),
         ];
         counts.into_iter().try_for_each(check_batch_size)?;
         let mut rehearsal = Rehearsal::new(&self.0, caller, permit).await;
+        let mut other_results = vec![response::Result::default(); request.others.len()];
+        let mut others = OtherChanges {
+            changes: &request.others,
+            results: &mut other_results,
+            caller,
+            permit,
+        };
+        Box::pin(others.try_stage(Stage::First, &[], &mut rehearsal)).await;
         let ids = EntryIdSource {
             now: self.0.host.clock.now(),
             entropy: self.0.host.entropy.as_ref(),
@@ -65,6 +78,13 @@ impl EntryService {
         let updated = updated.collect();
         let body = |updates| Body::UpdateEntries(UpdateEntries { updates });
         outcomes.extend(rehearsal.try_items(updated, body).await?);
+        let accepted = Vec::from_iter(outcomes.iter().filter_map(|outcome| match outcome {
+            ItemOutcome::Decided(item) if item.refusal() == Refusal::Unspecified => {
+                item.entry.as_ref()
+            }
+            _ => None,
+        }));
+        Box::pin(others.try_stage(Stage::AfterUpdates, &accepted, &mut rehearsal)).await;
         let deleted = request
             .delete
             .iter()
@@ -72,14 +92,12 @@ impl EntryService {
         let deleted = deleted.collect();
         let body = |ids| Body::DeleteEntries(DeleteEntries { ids });
         let deletions = rehearsal.try_items(deleted, body).await?;
+        Box::pin(others.try_stage(Stage::Last, &[], &mut rehearsal)).await;
 
-        let accepted = outcomes.iter().filter_map(|outcome| match outcome {
-            ItemOutcome::Decided(item) if item.refusal() == Refusal::Unspecified => {
-                item.entry.as_ref()
-            }
-            _ => None,
-        });
-        let by_parent: BTreeMap<_, _> = accepted.map(|entry| (&entry.parent_id, entry)).collect();
+        let by_parent: BTreeMap<_, _> = accepted
+            .into_iter()
+            .map(|entry| (&entry.parent_id, entry))
+            .collect();
         let parents = by_parent
             .into_iter()
             .take(PARENTS_MAX)
@@ -99,6 +117,7 @@ impl EntryService {
         });
         Ok(CheckEntriesResponse {
             results: results.collect(),
+            other_results,
             parents,
             needs_approval: rehearsal.needs_approval,
             is_read_only: rehearsal.is_read_only,
@@ -123,7 +142,7 @@ struct Rehearsal<'a> {
 impl<'a> Rehearsal<'a> {
     async fn new(guard: &'a RequestGuard, caller: &Caller, permit: &Permit) -> Self {
         let mut slot = guard.acquire_query_slot(caller).await;
-        let state = slot.run_timed(|| guard.consensus.read(State::clone));
+        let state = guard.copy_state(&mut slot).await;
         // An auditor who reviews a change wants to know whether it is valid, not that auditors cannot make it.
         let is_read_only = permit.view(&state).is_unrestricted()
             && permit

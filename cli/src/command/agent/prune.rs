@@ -6,6 +6,7 @@
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::planned_change::command;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
@@ -14,12 +15,17 @@ use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::raft::v1::{EvictAgent, command::Body};
 use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 use mintmark_proto::spire::agent::list_agents_request::Filter;
 use tonic::transport::Channel;
 
 use super::attested::{AttestedAgent, list, with_sights};
+use crate::command::entry::dry_run::check_others;
+
+/// Maximum number of agents per dry-run request, which keeps it under the message size limit.
+const CHECKED_MAX: usize = 1000;
 
 /// Clock state of a server that is in sync with its peers.
 const CLOCK_STATE_GOOD: &str = "good";
@@ -27,10 +33,10 @@ const CLOCK_STATE_GOOD: &str = "good";
 /// Arguments of `mintmark agent prune`.
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// Remove agents whose SVID has been expired for longer than this.
+    /// Delete agents whose SVID has been expired for longer than this.
     #[arg(long, value_name = "DURATION")]
     expired_for: Seconds,
-    /// Show which agents would be removed, without removing them.
+    /// Show which agents would be deleted, without deleting them.
     #[arg(long)]
     dry_run: bool,
 }
@@ -50,8 +56,13 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
     let found = with_sights(found, channel).await;
     let gone = found.into_iter().filter(|agent| agent.is_gone(before));
     if args.dry_run {
-        let gone: Vec<AttestedAgent> = gone.collect();
-        return show(&gone, "would be removed", context);
+        let mut gone: Vec<AttestedAgent> = gone.collect();
+        let refused = first_refusal(&gone, context).await?;
+        gone.truncate(refused.as_ref().map_or(usize::MAX, |(place, _)| *place));
+        if refused.is_none() || !gone.is_empty() {
+            show(&gone, "would be removed", context)?;
+        }
+        return refused.map_or(Ok(()), |(_, failure)| Err(failure));
     }
     let (mut removed, mut outcome) = (Vec::new(), Ok(()));
     for agent in gone {
@@ -69,6 +80,27 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
         show(&removed, "removed", context)?;
     }
     outcome
+}
+
+/// Returns the position of the agent at which a real run would stop, and its error.
+async fn first_refusal(
+    agents: &[AttestedAgent],
+    context: &Context,
+) -> Result<Option<(usize, Failure)>, Failure> {
+    let mut refusals = Vec::new();
+    for batch in agents.chunks(CHECKED_MAX) {
+        let evict = |agent: &AttestedAgent| EvictAgent {
+            agent_id: agent.id.clone(),
+        };
+        let changes = batch
+            .iter()
+            .map(|agent| command(Body::EvictAgent(evict(agent))));
+        refusals.extend(check_others(Vec::from_iter(changes), context).await?);
+    }
+    let mut refusals = refusals.into_iter().enumerate();
+    Ok(refusals.find_map(|(place, status)| {
+        Some((place, Failure::from_status("remove an agent", &status?)))
+    }))
 }
 
 fn show(agents: &[AttestedAgent], what: &str, context: &Context) -> Result<(), Failure> {

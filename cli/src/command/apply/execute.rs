@@ -25,20 +25,20 @@ use mintmark_proto::spire::types::FederationRelationship;
 use super::entries;
 use super::plan::{Action, Change, Kind, Status, Target, Verb};
 use crate::command::entry::document::EntryDocument;
-use crate::command::entry::warnings::{Outlook, print_warnings, print_warnings_with};
-use crate::command::entry::{dry_run, requests};
+use crate::command::entry::requests;
+use crate::command::entry::warnings::print_warnings;
 use crate::command::federation::accept;
 use crate::command::policy;
 
 #[derive(Default)]
-struct Progress {
+pub struct Progress {
     /// Objects that were to be created or updated, and were not.
     missing: BTreeSet<(Kind, String)>,
     is_incomplete: bool,
     is_unreachable: bool,
     /// The IDs of created entries, by SPIFFE ID.
     entry_ids: BTreeMap<String, String>,
-    changed: Vec<EntryDocument>,
+    pub changed: Vec<EntryDocument>,
 }
 
 pub async fn execute(changes: &mut [Change], target: &Target<'_>) {
@@ -70,71 +70,15 @@ pub async fn execute(changes: &mut [Change], target: &Target<'_>) {
     }
 }
 
-/// Marks the changes that `execute` would fail or skip, and prints its warnings. A server checks only the entries.
-pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(), Failure> {
-    let names = |kind, verb| {
-        let planned = changes
-            .iter()
-            .filter(move |one| (one.kind, one.verb) == (kind, verb));
-        planned.map(|one| one.name.clone()).collect::<Vec<_>>()
-    };
-    let new_issuers = names(Kind::Issuers, Verb::Create);
-    let mut outlook = Outlook {
-        added_federations: names(Kind::Federations, Verb::Create),
-        removed_federations: names(Kind::Federations, Verb::Delete),
-        ..Outlook::default()
-    };
-    // The server would judge these without the issuer that they depend on.
-    let is_checked = |change: &Change| {
-        let is_new =
-            |(kind, name): &(Kind, String)| *kind == Kind::Issuers && new_issuers.contains(name);
-        change.kind == Kind::Entries
-            && change.status == Status::Planned
-            && !change.needs.iter().any(is_new)
-    };
-    let (mut created, mut updated, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
-    for change in changes.iter().filter(|one| is_checked(one)) {
-        match &change.action {
-            Action::CreateEntry(entry) => created.push((**entry).clone()),
-            Action::UpdateEntry(entry, revision) => updated.push(((**entry).clone(), *revision)),
-            _ => deleted.push(change.id.clone()),
-        }
-    }
-    let checked = dry_run::check(&created, &updated, &deleted, target.context).await?;
-    outlook.agents = checked.agents;
-    // The plan has the same order: creations, updates, deletions.
-    let (mut refusals, mut progress) = (checked.refusals.into_iter(), Progress::default());
-    for change in changes {
-        let refusal = is_checked(change)
-            .then(|| refusals.next())
-            .flatten()
-            .flatten();
-        if change.status == Status::Planned {
-            change.status = match (progress.obstacle(change), refusal) {
-                (Some(reason), _) => Status::Skipped(reason),
-                (None, Some(failure)) => progress.status(Err(failure)),
-                (None, None) => Status::Planned,
-            };
-        }
-        if change.status != Status::Planned {
-            progress.record_missing(change);
-        } else if let Action::CreateEntry(entry) | Action::UpdateEntry(entry, _) = &change.action {
-            progress.changed.push((**entry).clone());
-        }
-    }
-    print_warnings_with(&progress.changed, &outlook, target.context).await;
-    Ok(())
-}
-
 impl Progress {
-    fn record_missing(&mut self, change: &Change) {
+    pub fn record_missing(&mut self, change: &Change) {
         if !change.is_deletion() {
             self.is_incomplete = true;
             self.missing.insert((change.kind, change.name.clone()));
         }
     }
 
-    fn obstacle(&self, change: &Change) -> Option<String> {
+    pub fn obstacle(&self, change: &Change) -> Option<String> {
         if self.is_unreachable {
             return Some("the cluster is unavailable".to_owned());
         }
@@ -145,7 +89,7 @@ impl Progress {
         Some(format!("it depends on the {} {name}", kind.nouns().0))
     }
 
-    fn status(&mut self, sent: Result<(), Failure>) -> Status {
+    pub fn status(&mut self, sent: Result<(), Failure>) -> Status {
         let Err(failure) = sent else {
             return Status::Applied;
         };
@@ -231,9 +175,8 @@ async fn send(
     progress: &Progress,
     target: &Target<'_>,
 ) -> Result<(), Failure> {
-    let (channel, context, name) = (target.channel.clone(), target.context, change.name.clone());
-    let operation = format!("apply the {} {name}", change.kind.nouns().0);
-    let operation = operation.trim_end();
+    let (channel, context) = (target.channel.clone(), target.context);
+    let operation = &change.operation();
     match &change.action {
         Action::Settings(request) => {
             let mut client = ClusterClient::new(channel);
@@ -284,7 +227,7 @@ async fn send(
 
 async fn delete(change: &Change, target: &Target<'_>) -> Result<(), Failure> {
     let (channel, name) = (target.channel.clone(), change.name.clone());
-    let operation = format!("delete the {} {name}", change.kind.nouns().0);
+    let operation = change.operation();
     match &change.action {
         Action::Withdraw { secret, entry_id } => {
             let request = WithdrawEntryRequest {

@@ -143,6 +143,17 @@ pub struct Change {
 }
 
 impl Change {
+    /// Describes the change for an error message.
+    pub fn operation(&self) -> String {
+        let verb = if self.is_deletion() {
+            "delete"
+        } else {
+            "apply"
+        };
+        let operation = format!("{verb} the {} {}", self.kind.nouns().0, self.name);
+        operation.trim_end().to_owned()
+    }
+
     pub fn new(kind: Kind, verb: Verb, name: impl Into<String>, action: Action) -> Self {
         Self {
             kind,

@@ -1,11 +1,13 @@
-//! Asks a server which changes to entries it would refuse.
+//! Asks a server which changes it would refuse.
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::planned_change::at_stage;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_client::notice::print_note;
-use mintmark_proto::mintmark::cluster::v1::CheckEntriesRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::other_change::{Change, Stage};
+use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, OtherChange};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -17,6 +19,8 @@ use super::requests::{self, DELETED_MAX, batches};
 pub struct DryRun {
     /// The error of the real run for each created, updated and deleted entry, in this order.
     pub refusals: Vec<Option<Failure>>,
+    /// The same for each change to another kind of object.
+    pub other_refusals: Vec<Option<Status>>,
     pub agents: AgentsByParent,
 }
 
@@ -25,6 +29,27 @@ pub async fn check(
     created: &[EntryDocument],
     updated: &[(EntryDocument, i64)],
     deleted: &[String],
+    context: &Context,
+) -> Result<DryRun, Failure> {
+    check_all(created, updated, deleted, &[], context).await
+}
+
+/// Tries changes to objects other than entries, and returns the server's refusal of each.
+pub async fn check_others(
+    changes: impl IntoIterator<Item = Change>,
+    context: &Context,
+) -> Result<Vec<Option<Status>>, Failure> {
+    let others = Vec::from_iter(changes.into_iter().map(|one| at_stage(Stage::First, one)));
+    let checked = Box::pin(check_all(&[], &[], &[], &others, context)).await?;
+    Ok(checked.other_refusals)
+}
+
+/// As [`check`], together with changes to other objects.
+pub async fn check_all(
+    created: &[EntryDocument],
+    updated: &[(EntryDocument, i64)],
+    deleted: &[String],
+    others: &[OtherChange],
     context: &Context,
 ) -> Result<DryRun, Failure> {
     let creations = created
@@ -41,7 +66,21 @@ pub async fn check(
     let mut client = ClusterClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let (mut results, mut agents) = (Vec::new(), AgentsByParent::new());
     let (mut needs_approval, mut is_read_only) = (false, false);
-    for request in to_requests(created, updated, deleted)? {
+    let mut other_refusals = Vec::from_iter(others.iter().map(|_| None));
+    let mut requests = to_requests(created, updated, deleted)?;
+    requests.extend((requests.is_empty() && !others.is_empty()).then(Default::default));
+    // A later stage depends on all the entries, which no request has if they are split.
+    let is_whole = requests.len() <= 1;
+    let is_sent = |one: &&OtherChange| is_whole || one.stage() == Stage::First;
+    let sent = Vec::from_iter(others.iter().filter(is_sent).cloned());
+    if sent.len() < others.len() {
+        print_note(
+            "warning: too many entries change for one dry run, so grants, secrets, the policy and deletions of issuers and federations were not checked",
+        );
+    }
+    let refusal = |code, message| (code != 0).then(|| Status::new(Code::from(code), message));
+    for mut request in requests {
+        request.others.clone_from(&sent);
         let mut request = tonic::Request::new(request);
         if let Some(import) = &context.args.import {
             import.add_to(request.metadata_mut());
@@ -53,11 +92,22 @@ pub async fn check(
                     "warning: this server is too old to support dry runs, so the real run may reject more entries",
                 );
                 let refusals = changes.iter().map(|_| None).collect();
-                return Ok(DryRun { refusals, agents });
+                return Ok(DryRun {
+                    refusals,
+                    other_refusals,
+                    agents,
+                });
             }
-            Err(status) => return Err(Failure::from_status("check the entries", &status)),
+            Err(status) => return Err(Failure::from_status("check the changes", &status)),
         };
         results.extend(response.results);
+        let slots = others
+            .iter()
+            .zip(&mut other_refusals)
+            .filter(|(one, _)| is_sent(one));
+        for ((_, slot), result) in slots.zip(response.other_results) {
+            *slot = refusal(result.code, result.message);
+        }
         agents.extend(response.parents.into_iter().map(|one| (one.id, one.agents)));
         needs_approval |= response.needs_approval;
         is_read_only |= response.is_read_only;
@@ -67,25 +117,30 @@ pub async fn check(
             "the server did not check every entry",
         ));
     }
+    warn_about_access(needs_approval, is_read_only);
+    let refusals = results
+        .into_iter()
+        .zip(changes)
+        .map(|(result, (verb, name))| {
+            let status = refusal(result.code, result.message)?;
+            Some(requests::refusal(verb, name, &status, None))
+        });
+    Ok(DryRun {
+        refusals: refusals.collect(),
+        other_refusals,
+        agents,
+    })
+}
+
+fn warn_about_access(needs_approval: bool, is_read_only: bool) {
     if needs_approval {
-        print_note("warning: the changes to entries need approval");
+        print_note("warning: the changes need approval");
     }
     if is_read_only {
         print_note(
             "warning: your roles cannot create or update entries, so roles, the policy and approvals were not checked",
         );
     }
-    let refusals = results
-        .into_iter()
-        .zip(changes)
-        .map(|(result, (verb, name))| {
-            let status = Status::new(Code::from(result.code), result.message);
-            (result.code != 0).then(|| requests::refusal(verb, name, &status, None))
-        });
-    Ok(DryRun {
-        refusals: refusals.collect(),
-        agents,
-    })
 }
 
 /// Returns as few requests as fit, because the server starts each one from its present state.
@@ -106,10 +161,14 @@ fn to_requests(
         all.extend((!batch.is_empty()).then_some(CheckEntriesRequest {
             create,
             update,
-            delete: Vec::new(),
+            ..CheckEntriesRequest::default()
         }));
     }
-    all.extend(deleted.chunks(DELETED_MAX).map(|ids| CheckEntriesRequest {
+    let mut deletions = deleted.chunks(DELETED_MAX);
+    if let Some(last) = all.last_mut() {
+        last.delete = deletions.next().unwrap_or_default().to_vec();
+    }
+    all.extend(deletions.map(|ids| CheckEntriesRequest {
         delete: ids.to_vec(),
         ..CheckEntriesRequest::default()
     }));

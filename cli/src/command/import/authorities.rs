@@ -4,6 +4,7 @@
 //! only if the server that it came from no longer has it. An old file or another server proves nothing.
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::planned_change::command;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
@@ -14,12 +15,15 @@ use mintmark_identity::svid::x509::portability::check_portable_anchor;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::{anchors_from_spire, bundle_to_spire};
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_proto::mintmark::cluster::v1::other_change::Change;
 use mintmark_proto::mintmark::cluster::v1::{ListAuthoritiesRequest, RevokeAuthorityRequest};
+use mintmark_proto::mintmark::raft::v1::{RevokeAuthority, command::Body};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::types;
 use mintmark_state::other_trust_domain_of;
+use prost::Message;
 use tonic::transport::Channel;
 
 use super::importer::Importer;
@@ -79,8 +83,13 @@ impl Importer<'_> {
         }
         missing.check_portable()?;
         let mut added = missing.names();
-        if !self.dry_run {
-            let operation = "add SPIRE's authorities to the trust bundle";
+        let operation = "add SPIRE's authorities to the trust bundle";
+        if self.dry_run {
+            let change = Change::AppendBundle(missing.request().encode_to_vec());
+            if let Some(status) = self.try_change(Some(change)).await? {
+                return Err(Failure::from_status(operation, &status));
+            }
+        } else {
             let now = append(self.channel.clone(), &missing, operation, &self.limited).await?;
             // The servers also omit revoked authorities that they no longer list.
             let mut still = MissingAuthorities::between(theirs, &now).names();
@@ -141,9 +150,7 @@ impl Importer<'_> {
                 "authority {id}: SPIRE has tainted it; import again after SPIRE has revoked it"
             )),
             (true, false, None) if is_from_there => {
-                if !self.dry_run {
-                    self.revoke(id).await?;
-                }
+                self.revoke(id).await?;
                 report.revoked_authorities.push(id.clone());
             }
             (true, false, None) => report.record_conflict(format!(
@@ -155,11 +162,17 @@ impl Importer<'_> {
     }
 
     async fn revoke(&self, id: &str) -> Result<(), Failure> {
-        let mut client = ClusterClient::new(self.channel.clone());
-        let asked = RevokeAuthorityRequest {
-            authority_id: id.to_owned(),
-        };
+        let authority_id = id.to_owned();
         let operation = format!("revoke authority {id}, which SPIRE has revoked");
+        if self.dry_run {
+            let change = command(Body::RevokeAuthority(RevokeAuthority { authority_id }));
+            let refusal = self.try_change(Some(change)).await?;
+            return refusal.map_or(Ok(()), |status| {
+                Err(Failure::from_status(&operation, &status))
+            });
+        }
+        let mut client = ClusterClient::new(self.channel.clone());
+        let asked = RevokeAuthorityRequest { authority_id };
         let call = async |asked| client.revoke_authority(asked).await;
         let revoked = send_with_approval(self.context, &operation, asked, call).await;
         revoked.map(drop)
@@ -208,6 +221,14 @@ struct MissingAuthorities {
 }
 
 impl MissingAuthorities {
+    fn request(&self) -> bundles::AppendBundleRequest {
+        bundles::AppendBundleRequest {
+            x509_authorities: self.x509.clone(),
+            jwt_authorities: self.jwt.clone(),
+            ..bundles::AppendBundleRequest::default()
+        }
+    }
+
     fn between(from: &types::Bundle, to: &types::Bundle) -> Self {
         let mut missing = Self::default();
         for one in &from.x509_authorities {
@@ -318,13 +339,8 @@ async fn append(
     context: &Context,
 ) -> Result<types::Bundle, Failure> {
     let mut client = BundleClient::new(channel);
-    let asked = bundles::AppendBundleRequest {
-        x509_authorities: missing.x509.clone(),
-        jwt_authorities: missing.jwt.clone(),
-        ..bundles::AppendBundleRequest::default()
-    };
     let call = async |asked| client.append_bundle(asked).await;
-    send_with_approval(context, operation, asked, call).await
+    send_with_approval(context, operation, missing.request(), call).await
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use mintmark_cli_common::bundle::fetch_foreign_bundle;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::federation::list_domains;
+use mintmark_cli_common::federation::{federated_names, list_domains, warn_about_unknown_domains};
+use mintmark_cli_common::planned_change::{put_bundle, put_federation};
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
@@ -15,10 +16,12 @@ use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, longest_svid_ttl};
 use mintmark_proto::convert::federation::endpoint_from_spire;
 use mintmark_proto::header::EntryOrigin;
+use mintmark_proto::mintmark::cluster::v1::other_change::Change;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
+use tonic::Status;
 use tonic::transport::Channel;
 
 use super::report::{ImportReport, shortened};
@@ -67,7 +70,10 @@ impl Importer<'_> {
                 )),
                 None => {
                     let mut made = check_relationship(wanted, own, report);
-                    if made.is_ok() && !self.dry_run {
+                    if made.is_ok() && self.dry_run {
+                        let refusal = self.try_change(put_federation(wanted, true)).await?;
+                        made = refusal.map_or(Ok(()), |status| Err(status.message().to_owned()));
+                    } else if made.is_ok() {
                         let call = accept::create(&mut client, wanted.clone(), &self.limited);
                         made = call.await?.map_err(|status| status.message().to_owned());
                     }
@@ -90,7 +96,7 @@ impl Importer<'_> {
                     true => report.unchanged += 1,
                     false => report.record_conflict(format!(
                         "bundle of {domain}: SPIRE has different keys; replace it with `mintmark federation \
-                         accept {domain} --bundle FILE`"
+                         create {domain} --bundle FILE`"
                     )),
                 }
                 continue;
@@ -99,14 +105,26 @@ impl Importer<'_> {
             if !self.dry_run {
                 let channel = self.channel.clone();
                 accept::put_bundle(bundle.clone(), channel, &self.limited).await?;
+            } else if let Some(status) = self.try_change(put_bundle(bundle)).await? {
+                let operation = format!("set the bundle of {domain}");
+                return Err(Failure::from_status(&operation, &status));
             }
             report.federations.push(domain.clone());
             report.notes.push(format!(
-                "SPIRE has no endpoint for the bundle of {domain}: set one with `mintmark federation accept`, or \
+                "SPIRE has no endpoint for the bundle of {domain}: set one with `mintmark federation create`, or \
                  this bundle will become stale"
             ));
         }
         Ok(())
+    }
+
+    /// Returns the status with which a server would refuse a change.
+    pub(super) async fn try_change(
+        &self,
+        change: Option<Change>,
+    ) -> Result<Option<Status>, Failure> {
+        let refusals = dry_run::check_others(change, &self.limited).await?;
+        Ok(refusals.into_iter().flatten().next())
     }
 
     /// Returns true if this cluster's bundle of the same trust domain has the same X.509 and JWT authorities.
@@ -134,6 +152,7 @@ impl Importer<'_> {
         let now = self.context.now();
         let origin = EntryOrigin::from_path(Path::new("spire"));
         let mut wanted = Vec::new();
+        let mut seen = BTreeSet::new();
         for entry in entries {
             if let Some(why) = entry_skip_reason(&entry, domain, now) {
                 report.record_skipped(entry.spiffe_id, why);
@@ -149,6 +168,13 @@ impl Importer<'_> {
                     continue;
                 }
             };
+            let selectors = BTreeSet::from_iter(entry.selector_texts());
+            if !seen.insert((entry.spiffe_id.clone(), entry.parent_id.clone(), selectors)) {
+                let why =
+                    "an earlier entry in the input has the same SPIFFE ID, parent and selectors";
+                report.record_skipped(entry.spiffe_id, why);
+                continue;
+            }
             wanted.push(DesiredEntry {
                 source_file: "SPIRE".to_owned(),
                 origin,
@@ -197,6 +223,12 @@ impl Importer<'_> {
         }
         record_refused(new, report);
         advice::print_advice(&report.entries);
+        if let Some(mut known) = federated_names(self.channel.clone()).await {
+            // A dry run has not created these.
+            known.extend(report.federations.iter().cloned());
+            let named = report.entries.iter().flat_map(|one| &one.federates_with);
+            warn_about_unknown_domains(named, &known);
+        }
         self.note_limited_entries(report).await;
         Ok(())
     }

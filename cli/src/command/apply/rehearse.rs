@@ -1,0 +1,138 @@
+//! Dry runs of a plan: a server tries the changes on a copy of its state.
+
+use mintmark_cli_common::planned_change::{at_stage, command, put_bundle, put_federation};
+use mintmark_client::failure::Failure;
+use mintmark_proto::mintmark::cluster::v1::OtherChange;
+use mintmark_proto::mintmark::cluster::v1::other_change::{Change as Tried, Stage};
+use mintmark_proto::mintmark::raft::v1::{self as raft, command::Body};
+
+use super::execute::Progress;
+use super::plan::{Action, Change, Kind, Status, Target, Verb};
+use crate::command::entry::dry_run;
+use crate::command::entry::warnings::{Outlook, print_warnings_with};
+
+/// Marks the changes that `execute` would fail or skip, and prints its warnings.
+pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(), Failure> {
+    let federations = |verb| {
+        let is_wanted = |one: &&Change| (one.kind, one.verb) == (Kind::Federations, verb);
+        Vec::from_iter(changes.iter().filter(is_wanted).map(|one| one.name.clone()))
+    };
+    let (added_federations, removed_federations) =
+        (federations(Verb::Create), federations(Verb::Delete));
+    let (mut created, mut updated, mut deleted) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut entry_places, mut others) = (Vec::new(), Vec::new());
+    let planned = changes.iter().enumerate();
+    for (place, change) in planned.filter(|(_, one)| one.status == Status::Planned) {
+        match &change.action {
+            Action::CreateEntry(entry) => created.push((**entry).clone()),
+            Action::UpdateEntry(entry, revision) => updated.push(((**entry).clone(), *revision)),
+            Action::DeleteEntry => deleted.push(change.id.clone()),
+            _ => others.extend(other_change(change).map(|other| (place, other))),
+        }
+        entry_places.extend((change.kind == Kind::Entries).then_some(place));
+    }
+    // The server evaluates only its present policy, so it must try a new one after everything else.
+    others.sort_by_key(|(place, _)| {
+        changes
+            .get(*place)
+            .is_some_and(|one| one.kind == Kind::Policy)
+    });
+    let (other_places, others): (Vec<_>, Vec<_>) = others.into_iter().unzip();
+    let checked = dry_run::check_all(&created, &updated, &deleted, &others, target.context).await?;
+    let mut refusals = Vec::from_iter(changes.iter().map(|_| None));
+    // The plan has the entries in the same order: creations, updates, deletions.
+    let of_others = other_places
+        .into_iter()
+        .zip(checked.other_refusals)
+        .map(|(place, status)| {
+            let operation = changes
+                .get(place)
+                .map(Change::operation)
+                .unwrap_or_default();
+            (
+                place,
+                status.map(|status| Failure::from_status(&operation, &status)),
+            )
+        });
+    for (place, refusal) in entry_places
+        .into_iter()
+        .zip(checked.refusals)
+        .chain(of_others)
+    {
+        if let Some(slot) = refusals.get_mut(place) {
+            *slot = refusal;
+        }
+    }
+    let mut progress = Progress::default();
+    for (change, refusal) in changes.iter_mut().zip(refusals) {
+        if change.status == Status::Planned {
+            change.status = match (progress.obstacle(change), refusal) {
+                (Some(reason), _) => Status::Skipped(reason),
+                (None, Some(failure)) => progress.status(Err(failure)),
+                (None, None) => Status::Planned,
+            };
+        }
+        if change.status != Status::Planned {
+            progress.record_missing(change);
+        } else if let Action::CreateEntry(entry) | Action::UpdateEntry(entry, _) = &change.action {
+            progress.changed.push((**entry).clone());
+        }
+    }
+    let outlook = Outlook {
+        added_federations,
+        removed_federations,
+        agents: checked.agents,
+    };
+    print_warnings_with(&progress.changed, &outlook, target.context).await;
+    Ok(())
+}
+
+fn other_change(change: &Change) -> Option<OtherChange> {
+    let name = change.name.clone();
+    let access = |secret: &str, entry: &str, allow| {
+        command(Body::ChangeSecretAccess(raft::ChangeSecretAccess {
+            name: secret.to_owned(),
+            entry_id: entry.to_owned(),
+            allow,
+        }))
+    };
+    let tried = match &change.action {
+        Action::Settings(request) => Tried::Settings((**request).clone()),
+        Action::PutIssuer(request) => command(Body::PutTokenIssuer(raft::PutTokenIssuer {
+            issuer: request.issuer.clone(),
+            replace: request.replace,
+        })),
+        Action::CreateFederation(new) => put_federation(new, true)?,
+        Action::UpdateFederation(new) => put_federation(new, false)?,
+        Action::PutBundle(bundle) => put_bundle(bundle)?,
+        Action::PutGrant(grant) => command(Body::PutGrant(raft::PutGrant {
+            grant: Some((&**grant).into()),
+        })),
+        Action::Allow {
+            secret,
+            entry_id,
+            spiffe_id,
+        } if entry_id.is_empty() => access(secret, spiffe_id, true),
+        Action::Allow {
+            secret, entry_id, ..
+        } => access(secret, entry_id, true),
+        Action::Withdraw { secret, entry_id } => access(secret, entry_id, false),
+        Action::Policy(text) => command(Body::ChangePolicy(raft::ChangePolicy {
+            text: text.clone(),
+        })),
+        Action::EndGrant(id) => command(Body::EndGrant(raft::EndGrant { id: id.to_string() })),
+        Action::RemoveIssuer => command(Body::RemoveTokenIssuer(raft::RemoveTokenIssuer { name })),
+        Action::RemoveFederation => command(Body::RemoveFederation(raft::RemoveFederation {
+            trust_domain: name,
+            ..raft::RemoveFederation::default()
+        })),
+        Action::CreateEntry(_) | Action::UpdateEntry(..) | Action::DeleteEntry => return None,
+    };
+    let stage = match (change.kind < Kind::Entries, change.is_deletion()) {
+        _ if change.kind == Kind::Policy => Stage::Last,
+        (true, false) => Stage::First,
+        (true, true) => Stage::Last,
+        (false, _) => Stage::AfterUpdates,
+    };
+    Some(at_stage(stage, tried))
+}
