@@ -176,4 +176,6 @@ fn oidc_setup_warns_about_an_id_that_has_no_entry() {
     assert!(setup(DEPLOY).get("warnings").is_none());
     let warnings = setup("spiffe://example.org/ci/deplyo")["warnings"].to_string();
     assert!(warnings.contains("no entry found"), "{warnings}");
+    let warnings = setup("spiffe://example.org/ci-deploy")["warnings"].to_string();
+    assert!(warnings.contains(DEPLOY), "{warnings}");
 }

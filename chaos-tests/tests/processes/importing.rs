@@ -114,6 +114,17 @@ fn files_of_spires_command_line_are_read_and_others_named() {
         let report: Value = serde_json::from_slice(&imported.stdout).unwrap();
         assert_eq!(count(&report, "entries"), expected, "{report}");
     }
+    let federated = entry.replace(
+        r#""revision_number":"4""#,
+        r#""federates_with":["nope.test"]"#,
+    );
+    let federated = federated.replace("a-1", "a-2").replace("/web", "/api");
+    let twice = import(&federated.repeat(2));
+    assert!(twice.status.success(), "{twice:?}");
+    let report: Value = serde_json::from_slice(&twice.stdout).unwrap();
+    assert_eq!(count(&report, "entries"), 1, "{report}");
+    assert_eq!(report["left_out"].as_object().unwrap().len(), 1, "{report}");
+    assert!(String::from_utf8_lossy(&twice.stderr).contains("nope.test"));
     let refused = import("Found 1 entry");
     let said = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(2), "{said}");

@@ -120,6 +120,13 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
         ..ImportReport::default()
     };
     records.report_omissions(&own.trust_domain, &mut report);
+    if theirs.is_none() && args.only.contains(&RecordKind::Authorities) {
+        let why = format!(
+            "the input has no bundle of {}: add the output of `spire-server bundle show -output json`",
+            own.trust_domain
+        );
+        report.record_skipped("all authorities", why);
+    }
     let mut failure = None;
     if let Some(theirs) = theirs.filter(|_| takes(RecordKind::Authorities)) {
         let spire = spire.filter(|_| args.both_ways);

@@ -139,7 +139,6 @@ pub enum DutyArg {
     Gdpr,
     Hipaa,
     Cndp,
-    #[value(hide = true)]
     Contract,
 }
 

@@ -7,10 +7,12 @@ mod relying_parties;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::oidc::role_name;
 use mintmark_cli_common::record;
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
-use mintmark_client::connect::send_request;
+use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_governance::openid::check_issuer;
@@ -23,6 +25,7 @@ use mintmark_proto::spire::entry::{ListEntriesRequest, list_entries_request};
 use tonic::transport::Channel;
 
 use self::relying_parties::{OidcTrustParams, RelyingParty};
+use super::entry::requests;
 
 /// Subcommands of `mintmark oidc`.
 #[derive(Debug, Subcommand)]
@@ -48,7 +51,7 @@ pub struct SetupArgs {
     #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: SpiffeId,
     /// Token audience (default: the service's standard audience).
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     audience: Option<String>,
 }
 
@@ -83,6 +86,9 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
         audience: &audience,
     };
     let mut warnings = warnings(args.service, &facts, &settings);
+    warn_about_foreign_ids(channel.clone(), &[Some(args.spiffe_id.as_str())]).await;
+    let shared = shared_name_warning(args.service, &args.spiffe_id, channel.clone());
+    warnings.extend(Box::pin(shared).await);
     warnings.extend(missing_entry_warning(&args.spiffe_id, channel).await);
     for warning in &warnings {
         print_note(&format!("warning: {warning}"));
@@ -121,6 +127,28 @@ async fn missing_entry_warning(id: &SpiffeId, channel: Channel) -> Option<String
     })
 }
 
+/// Returns a warning if another registered ID maps to the same name, as `/a-web` and `/a/web` do. Vault would silently
+/// rebind the existing role, with its policies, to this ID.
+async fn shared_name_warning(
+    service: RelyingParty,
+    id: &SpiffeId,
+    channel: Channel,
+) -> Option<String> {
+    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let all = list_entries_request::Filter::default();
+    let entries = requests::list(&mut client, all, Consistency::Local).await;
+    let name = service.object_name(id);
+    let other = entries
+        .ok()?
+        .into_iter()
+        .filter_map(|entry| SpiffeId::parse(&entry.spiffe_id).ok())
+        .find(|other| other != id && service.object_name(other).eq_ignore_ascii_case(&name))?;
+    Some(format!(
+        "{other} also maps to the name {name}: if you set up both, change the name in the output, or one identity \
+         can take over the role of the other"
+    ))
+}
+
 /// Lists reasons why the service would reject these tokens.
 fn warnings(
     service: RelyingParty,
@@ -148,6 +176,11 @@ fn warnings(
             let length = value.len();
             warnings.push(format!("the {claim} is {length} bytes long, but this service accepts at most {limit}: choose a shorter one"));
         }
+    }
+    if service == RelyingParty::Keycloak && facts.audience.ends_with('/') {
+        warnings.push(
+            "the audience must be the realm's issuer URL: remove the trailing slash".to_owned(),
+        );
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ":/._-@+=%~".contains(c);
     if let Some(special) = facts.audience.chars().find(|c| !is_plain(*c)) {

@@ -122,8 +122,9 @@ async fn create_report(kind: &str, args: &ReportArgs, context: &Context) -> Resu
     let since = args.since.resolve(now);
     let until = args.until.map_or(now, |until| until.resolve(now));
     if until <= since {
-        let what = format!("{until} is not after {since}");
-        return Err(Failure::new("MM-3532", Exit::Usage, what));
+        let what = format!("the period starts at {since}, which is not before its end, {until}");
+        return Err(Failure::new("MM-3532", Exit::Usage, what)
+            .with_next_step("correct --since or --until; by default, the period ends now"));
     }
     let channel = context.args.connect_server(&context.host).await?;
     let assessment = Assessment::run(kind, since..until, now, &channel).await?;

@@ -24,7 +24,7 @@ use self::algorithm::*;
 use super::assessment::DEVELOPMENT_WARNING;
 use super::facts::{ClusterFacts, ClusterWideFacts};
 
-/// What the servers do not report, and the inventory therefore cannot list.
+/// Caveats printed with the inventory, about keys and algorithms that the servers do not report.
 const LIMITS: [&str; 3] = [
     "Argon2id and scrypt are used only where a passphrase protects a key. Key services do not report their wrapping algorithm.",
     "TLS lists the algorithms that Mintmark components negotiate with each other. Other clients can also negotiate AES-128-GCM, ChaCha20-Poly1305 and classical key exchange. Outbound connections use TLS 1.2 if a process lists the host in MINTMARK_TLS12_HOSTS.",

@@ -129,7 +129,7 @@ pub struct QueryResult {
     pub query: String,
     #[serde(rename = "says")]
     pub summary: String,
-    /// What the figure measures.
+    /// The definition shown next to the figure.
     #[serde(default)]
     pub definition: String,
     /// The number of matching events. `None` for a figure about the current state.

@@ -14,11 +14,16 @@ use super::document::{Access, ControlAssessment, FORMAT, QueryResult, Report, Sa
 const DATA_START: &str = "<script type=\"application/json\" id=\"report\">";
 const DATA_END: &str = "</script>\n";
 
+/// Marks every printed page, because pages are excerpted and filed without the summary.
+const DEVELOPMENT_PAGE_HEADER: &str = "@page { @top-center { content: \"Development cluster: not evidence about a \
+    production system\"; font: bold 8pt sans-serif; } }";
+
 pub fn to_html(report: &Report) -> Result<String, Failure> {
     let head = html! {
         (PreEscaped(format!("\n<!-- {FORMAT} -->\n")))
         meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
         style { (PreEscaped(include_str!("style.css"))) }
+        @if report.development == Some(true) { style { (PreEscaped(DEVELOPMENT_PAGE_HEADER)) } }
     };
     let title = format!("Evidence for {}", report.title);
     let body = html! {

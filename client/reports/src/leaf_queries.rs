@@ -53,7 +53,7 @@ leaf_queries! {
     "Denials of any kind that were logged. Repeated denials are rate-limited, so there may have been more.",
     |leaf| is_denied(leaf);
     "private-socket", "operation", "through a server's admin socket",
-    "Changes and logged reads by a local user of a server. The log does not identify that user.",
+    "Changes, denied requests and logged reads by a local user of a server. The log does not identify that user.",
     |leaf| {
         leaf.actor == "local" || leaf.action == "private-socket.read"
     };

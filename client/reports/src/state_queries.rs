@@ -119,7 +119,7 @@ pub const STATE_QUERIES: &[StateQuery] = &[
     },
     StateQuery {
         name: "deadlines",
-        definition: "Incidents that the cluster retains, and their notification duties that are not marked as done.",
+        definition: "Incidents that the cluster retains, and their notification duties. A duty is outstanding until it is marked as done, even if its incident is closed, and late if it was marked after its deadline.",
         evaluate: deadlines,
     },
 ];
@@ -319,9 +319,15 @@ fn deadlines(cluster: &ClusterWideFacts, now: Timestamp) -> StateFinding {
         |duty: &&IncidentDuty| duty.done_at_ms == 0 && duty.due_at_ms < now.unix_millis();
     let overdue = duties().filter(is_overdue).count();
     let late = duties().filter(|duty| duty.done_at_ms > duty.due_at_ms);
+    let mut named = Vec::new();
+    for incident in incidents {
+        let missed = incident.duties.iter().filter(is_overdue);
+        named.extend(missed.map(|duty| format!("incident {} ({})", incident.number, duty.name)));
+    }
     let gap = format!(
-        "The deadline has passed for {}.",
-        count(overdue, "outstanding incident notification")
+        "The deadline has passed for {}: {}.",
+        count(overdue, "outstanding incident notification"),
+        named.join(", ")
     );
     answer(
         format!(
@@ -423,6 +429,9 @@ mod tests {
         let mut cluster = in_order();
         cluster.incidents.push(overdue);
         assert_eq!(gaps(&cluster), ["deadlines"]);
+        cluster.incidents[0].number = 7;
+        let gap = deadlines(&cluster, NOW).gap.unwrap();
+        assert!(gap.contains("incident 7"), "{gap}");
         cluster.incidents[0].closed_at_ms = 2;
         assert_eq!(gaps(&cluster), ["deadlines"]);
     }

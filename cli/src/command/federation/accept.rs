@@ -23,7 +23,7 @@ use mintmark_proto::spire::trustdomain as wire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_state::limit_skipped_keys;
+use mintmark_state::{limit_skipped_keys, other_trust_domain_of};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -86,6 +86,12 @@ impl AcceptArgs {
         context: &Context,
     ) -> Result<(Option<BundleEndpoint>, Option<Bundle>), Failure> {
         let Some(path) = &self.invitation else {
+            if self.endpoint_id.is_some() && self.url.is_none() {
+                warnings.push(
+                    "--endpoint-id is ignored without --url, so this bundle is never refreshed"
+                        .to_owned(),
+                );
+            }
             let bundle = self.bundle(warnings, context)?;
             return Ok((self.endpoint()?, bundle));
         };
@@ -132,6 +138,15 @@ impl AcceptArgs {
             })?;
             let source = path.display().to_string();
             warnings.extend(skipped_key_warnings(&source, &skipped_keys));
+            let domain = &self.trust_domain;
+            let mut authorities = bundle.x509.iter();
+            let other = authorities.find_map(|one| other_trust_domain_of(&one.certificate, domain));
+            warnings.extend(other.map(|other| {
+                format!(
+                    "{source} contains an authority of {other}, which will be trusted to issue identities of \
+                     {domain}: check the file and the name of the trust domain"
+                )
+            }));
             return Ok(Some(bundle));
         }
         if self.authorities.is_empty() {

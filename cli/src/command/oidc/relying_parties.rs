@@ -158,7 +158,8 @@ impl RelyingParty {
         let name = self.object_name(params.subject);
         let command = if self == Self::Vault { "vault" } else { "bao" };
         let domain = params.subject.trust_domain().as_str();
-        let realm = params.audience.rsplit('/').next().unwrap_or_default();
+        let realm_url = params.audience.trim_end_matches('/');
+        let realm = realm_url.rsplit('/').next().unwrap_or_default();
         template
             .replace("{command}", command)
             .replace("{issuer}", params.issuer)

@@ -100,6 +100,18 @@ fn sealed(is_page: bool, subject: &str) -> String {
         + "\n"
 }
 
+#[test]
+fn only_a_development_cluster_is_marked_on_every_printed_page() {
+    for development in [false, true] {
+        let report = Report {
+            development: Some(development),
+            ..Report::default()
+        };
+        let page = html::to_html(&report).unwrap();
+        assert_eq!(page.contains("@top-center"), development);
+    }
+}
+
 fn verified(text: &str) -> Result<VerifiedReport, String> {
     verify_report(text, signer().verifier())
 }
