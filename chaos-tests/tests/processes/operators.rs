@@ -23,6 +23,7 @@ mod evidence;
 mod exporting;
 mod formats;
 mod kubernetes;
+mod names;
 mod policies;
 mod reload;
 mod remote;

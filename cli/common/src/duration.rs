@@ -35,3 +35,40 @@ impl FromStr for Seconds {
         }
     }
 }
+
+/// Formats a duration in the unit that users type: `90d` instead of `2160h`. A single day stays `24h`.
+pub fn format_duration(duration: Duration) -> String {
+    const DAY_SECONDS: u64 = 86_400;
+    let days = duration.as_secs() / DAY_SECONDS;
+    match days > 1 && duration == Duration::from_secs(days * DAY_SECONDS) {
+        true => format!("{days}d"),
+        false => DurationText(duration).to_string(),
+    }
+}
+
+/// Applies [`format_duration`] to text from the replicated state, which has to write days as hours.
+pub fn with_days(text: &str) -> String {
+    let parts = text.split_inclusive([' ', ',', ')']).map(|part| {
+        let word = part.trim_end_matches([' ', ',', ')']);
+        match word.parse::<DurationText>() {
+            Ok(hours) if word.ends_with('h') => part.replacen(word, &format_duration(hours.0), 1),
+            _ => part.to_owned(),
+        }
+    });
+    parts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_printed_as_they_are_typed() {
+        for typed in ["90d", "2d", "24h", "36h", "49h", "1h30m", "48h1s", "10m"] {
+            let parsed: Seconds = typed.parse().unwrap();
+            assert_eq!(format_duration(parsed.duration()), typed);
+        }
+        assert_eq!(with_days("2160h (was 72h)"), "90d (was 3d)");
+        assert_eq!(with_days("a delay of 48h, or 1d"), "a delay of 2d, or 1d");
+    }
+}

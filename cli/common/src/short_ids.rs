@@ -32,7 +32,7 @@ pub fn shorten_ids(text: &str) -> String {
 }
 
 /// Returns true if the ID looks generated rather than user-chosen.
-fn is_long(id: &str) -> bool {
+pub fn is_long(id: &str) -> bool {
     let end = id.bytes().rev().take_while(|byte| is_digit(*byte));
     end.filter(|byte| *byte != b'-').count() >= LONG_ID_DIGITS
 }

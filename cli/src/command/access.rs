@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::{Exit, Failure};
@@ -87,13 +88,13 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
             "id": grant.id.to_string() => column("ID");
             "role": grant.role.name() => column("ROLE");
             "scope": grant.scope => column("SCOPE");
-            "who": grant.who => column("WHO");
+            "who": grant.who => column("WHO"), names;
             "review": review_state(grant, now, args.within.0) => column("REVIEW");
             "review_by": grant.review_by => optional, column("REVIEW BY");
             "basis": grant.basis => omit_empty, wide("BASIS");
         }
     });
-    context.output.print_records(records, "grants to review")?;
+    resource::print_list(records.collect(), "grants to review", context).await?;
     if !grants.is_empty() && !context.output.is_machine_readable() {
         print_note(
             "Confirm them with `mintmark access confirm`, or remove them with `mintmark grant delete`.",

@@ -21,7 +21,7 @@ use mintmark_proto::spire::agent as wire;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
 
 use self::attested::{AttestedAgent, list, with_sights};
-use self::lookup::find_agent;
+pub use self::lookup::find_agent;
 use self::prune::PruneArgs;
 
 /// Subcommands of `mintmark agent`.

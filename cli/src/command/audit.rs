@@ -2,8 +2,10 @@
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::names::Names;
 use mintmark_cli_common::output::wait_until_output_closed;
-use mintmark_client::consistency::Consistency;
+use mintmark_cli_common::resource;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::Failure;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_verifier::leaf::read_leaf_at;
@@ -109,6 +111,15 @@ Examples:
 The archive contains the events in the time range, their inclusion proofs, the signed checkpoint, the trust bundle and the
 server's configuration with secrets redacted. Verify it with `mintmark audit verify FILE --vkey KEY`.")]
     Export(export::ExportArgs),
+    /// Show an audit event, with the values that it changed.
+    #[command(after_help = "Example:\n  mintmark audit show 1742")]
+    Show {
+        /// Index of the event, from `mintmark audit list`.
+        #[arg(value_name = "INDEX")]
+        index: u64,
+        #[command(flatten)]
+        freshness: ConsistencyArgs,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -166,6 +177,9 @@ pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure
                 left = wait_until_output_closed(), if args.follow => Err(left),
             }
         }
+        AuditCommand::Show { index, freshness } => {
+            show(index, freshness.consistency, context).await
+        }
         AuditCommand::List(args) => search::run(connect(context).await?, &args, context).await,
         AuditCommand::WhoHeld(args) => who_held::run(connect(context).await?, &args, context).await,
         AuditCommand::Verify(args) => verify::run(args, context).await,
@@ -173,6 +187,24 @@ pub async fn run(command: AuditCommand, context: &Context) -> Result<(), Failure
         AuditCommand::Copy(args) => copy::run(args, context).await,
         AuditCommand::Export(args) => export::run(args, context).await,
         AuditCommand::Detect(args) => detect::run(&args, context).await,
+    }
+}
+
+async fn show(index: u64, consistency: Consistency, context: &Context) -> Result<(), Failure> {
+    let mut client = connect(context).await?;
+    let range = wire::TailRequest {
+        start: index,
+        limit: 1,
+        ..wire::TailRequest::default()
+    };
+    let stream = consistency.send_request("read the log", range, |request| client.tail(request));
+    let message = stream.await?.message().await;
+    let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
+    // The server skips events that the caller may not see.
+    let message = message.filter(|message| message.first_index == index);
+    match message.as_ref().and_then(|message| message.leaves.first()) {
+        Some(bytes) => leaf::show_leaf(read_leaf_at(index, bytes)?, context).await,
+        None => Err(resource::not_found(&index.to_string(), "audit")),
     }
 }
 
@@ -184,18 +216,20 @@ async fn tail(mut client: Client, args: &TailArgs, context: &Context) -> Result<
         })
         .await?;
     let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut names = Names::default();
     loop {
         let message = stream.message().await;
         let Some(message) = message.map_err(|e| Failure::from_status("read the audit log", &e))?
         else {
             return Ok(());
         };
-        for (index, bytes) in (message.first_index..).zip(&message.leaves) {
-            if left == 0 {
-                return Ok(());
-            }
-            left = left.saturating_sub(1);
-            leaf::print_leaf(read_leaf_at(index, bytes)?, context.output)?;
+        let wanted = (message.first_index..).zip(&message.leaves).zip(0..left);
+        let leaves = wanted.map(|((index, bytes), _)| read_leaf_at(index, bytes));
+        let leaves: Vec<_> = leaves.collect::<Result<_, _>>()?;
+        left = left.saturating_sub(leaves.len() as u64);
+        leaf::print_leaves(leaves, &mut names, context).await?;
+        if left == 0 {
+            return Ok(());
         }
     }
 }

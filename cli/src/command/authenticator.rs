@@ -10,6 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
+use mintmark_cli_common::resource;
+use mintmark_cli_common::short_ids::is_long;
 use mintmark_cli_common::{browser, record};
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
@@ -52,7 +54,14 @@ Examples:
     )]
     #[command(name = "delete", alias = "withdraw")]
     Withdraw {
-        /// Authenticator ID, from `mintmark authenticator list`.
+        /// Authenticator ID or name, from `mintmark authenticator list`.
+        #[arg(value_name = "AUTHENTICATOR_ID")]
+        id: String,
+    },
+    /// Show an authenticator.
+    #[command(after_help = "Example:\n  mintmark authenticator show laptop")]
+    Show {
+        /// Authenticator ID or name, from `mintmark authenticator list`.
         #[arg(value_name = "AUTHENTICATOR_ID")]
         id: String,
     },
@@ -80,10 +89,11 @@ fn describe(authenticator: &wire::Authenticator) -> Record {
     let withdrawn_at = format_optional_unix_millis(authenticator.withdrawn_at_ms);
     record! {
         "id": authenticator.id => column("ID"), label("authenticator");
-        "name": authenticator.name => column("NAME"), label("name");
-        "operator": authenticator.operator => wide("OPERATOR"), label("operator");
+        "name": authenticator.name => column("NAME"), label("name"), lookup_name;
+        "operator": authenticator.operator => label("operator"), names;
         "state": if withdrawn_at.is_some() { "withdrawn" } else { "active" } => column("STATE"), label("state");
         "added_at": format_unix_millis(authenticator.added_at_ms) => column("ADDED"), label("added");
+        _: authenticator.operator => column("OPERATOR"), names;
         "withdrawn_at": withdrawn_at => optional;
     }
 }
@@ -92,21 +102,29 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
     match command {
         AuthenticatorCommand::Add(args) => add(args, context).await,
         AuthenticatorCommand::List => {
-            let mut client = connect_approvals(context).await?;
-            let asked = client.list_authenticators(wire::ListAuthenticatorsRequest {});
-            let found = send_request("list the authenticators", asked).await?;
-            let records = found.authenticators.iter().map(describe);
-            context.output.print_records(records, "authenticators")
+            resource::print_list(list(context).await?, "authenticators", context).await
+        }
+        AuthenticatorCommand::Show { id } => {
+            resource::show(list(context).await?, &id, "authenticator", context).await
         }
         AuthenticatorCommand::Withdraw { id } => {
+            let id = match is_long(&id) {
+                true => id,
+                false => resource::find(list(context).await?, &id, "authenticator")?.id(),
+            };
             let mut client = connect_approvals(context).await?;
             let asked = client.withdraw_authenticator(wire::WithdrawAuthenticatorRequest { id });
             let done = send_request("revoke the authenticator", asked).await?;
-            context
-                .output
-                .print_record(&describe(&done.authenticator.unwrap_or_default()))
+            resource::print_one(describe(&done.authenticator.unwrap_or_default()), context).await
         }
     }
+}
+
+async fn list(context: &Context) -> Result<Vec<Record>, Failure> {
+    let mut client = connect_approvals(context).await?;
+    let request = client.list_authenticators(wire::ListAuthenticatorsRequest {});
+    let listed = send_request("list the authenticators", request).await?;
+    Ok(listed.authenticators.iter().map(describe).collect())
 }
 
 async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {

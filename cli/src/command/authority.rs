@@ -7,6 +7,7 @@ use clap::{Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Failure, invalid_response_error};
@@ -109,6 +110,15 @@ Example:
         #[arg(value_name = "AUTHORITY_ID")]
         id: String,
     },
+    /// Show an authority.
+    #[command(after_help = "Example:\n  mintmark authority show 3f1c9a0b")]
+    Show {
+        /// Authority ID, or a prefix or suffix of it.
+        #[arg(value_name = "AUTHORITY_ID")]
+        id: String,
+        #[command(flatten)]
+        freshness: ConsistencyArgs,
+    },
 }
 
 /// The kind of SVID that an authority signs.
@@ -150,6 +160,10 @@ pub async fn run(command: AuthorityCommand, context: &Context) -> Result<(), Fai
     match command {
         AuthorityCommand::List(freshness) => {
             list_authorities(&mut client, freshness, context).await
+        }
+        AuthorityCommand::Show { id, freshness } => {
+            let records = fetch_authorities(&mut client, freshness).await?;
+            resource::show(records, &id, "authority", context).await
         }
         AuthorityCommand::Prepare { kind } => prepare(&mut client, kind, context).await,
         AuthorityCommand::Csr(args) => offline::print_csr(channel, &args, context).await,
@@ -231,6 +245,14 @@ pub(super) async fn list_authorities(
     consistency: ConsistencyArgs,
     context: &Context,
 ) -> Result<(), Failure> {
+    let records = fetch_authorities(client, consistency).await?;
+    context.output.print_records(records, "authorities")
+}
+
+async fn fetch_authorities(
+    client: &mut ClusterClient<Channel>,
+    consistency: ConsistencyArgs,
+) -> Result<Vec<Record>, Failure> {
     let asked = wire::ListAuthoritiesRequest {};
     let listed = consistency
         .consistency
@@ -238,8 +260,7 @@ pub(super) async fn list_authorities(
             client.list_authorities(asked)
         })
         .await?;
-    let records = listed.authorities.iter().map(describe);
-    context.output.print_records(records, "authorities")
+    Ok(listed.authorities.iter().map(describe).collect())
 }
 
 async fn prepare(

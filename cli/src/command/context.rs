@@ -7,6 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::invitation::Invitation;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -59,6 +60,25 @@ Examples:
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
+    /// Show a context.
+    #[command(after_help = "Example:\n  mintmark context show prod")]
+    Show {
+        /// Context name.
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
+    /// Change the servers or the identity of a context.
+    #[command(after_help = "\
+The servers must have the context's pin. Unspecified fields are left unchanged.
+
+Examples:
+  mintmark context update prod --server ca4.example.org
+  mintmark context update prod --identity ./ops-tls")]
+    Update {
+        /// Context name.
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
 }
 
 /// Arguments of `mintmark context create`. The servers and the identity come from global flags.
@@ -98,7 +118,25 @@ fn describe(name: &ContextName, cluster: &ClusterContext, is_current: bool) -> R
 
 pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        ContextCommand::Add(args) => add(args, context).await,
+        ContextCommand::Add(args) => add(args, None, context).await,
+        ContextCommand::Update { name } => {
+            let contexts = Contexts::require_for_user(&context.host)?;
+            let old = contexts.get(&ContextName::parse(&name)?)?;
+            let args = AddArgs {
+                name,
+                trust_domain: Some(old.trust_domain.clone()),
+                pin: Some(old.pin),
+                make_current: false,
+            };
+            add(args, Some(old), context).await
+        }
+        ContextCommand::Show { name } => {
+            let contexts = Contexts::require_for_user(&context.host)?;
+            let id = ContextName::parse(&name)?;
+            let is_current = contexts.current().as_ref() == Some(&id);
+            let record = describe(&id, &contexts.get(&id)?, is_current);
+            resource::print_one(record.with_all_labels(), context).await
+        }
         ContextCommand::Use { name } => {
             let contexts = Contexts::require_for_user(&context.host)?;
             if name == LOCAL_CONTEXT {
@@ -139,20 +177,25 @@ fn print_current(current: &str, context: &Context) -> Result<(), Failure> {
     context.output.print_record(&current)
 }
 
-async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
+/// Saves a context. `old` supplies the servers and the identity that the flags do not.
+async fn add(args: AddArgs, old: Option<ClusterContext>, context: &Context) -> Result<(), Failure> {
     let (connect, host) = (&context.args, &context.host);
     let name = ContextName::parse(&args.name)?;
     let contexts = Contexts::require_for_user(host)?;
-    let given = RemoteCluster::from_addresses(connect)?.ok_or_else(|| {
+    let given = RemoteCluster::from_addresses(connect)?;
+    let servers = given.as_ref().map(|given| &given.servers);
+    let servers = servers.or(old.as_ref().map(|old| &old.servers)).cloned();
+    let no_servers = || {
         let what = "no server address was specified";
         Failure::new("MM-3621", Exit::Usage, what).with_next_step(
             "add --server HOST:PORT, or run `mintmark context invite` on a server to print the full command",
         )
-    })?;
-    let (trust_domain, statement) = match (args.trust_domain, args.pin) {
-        (Some(trust_domain), Some(pin)) => {
+    };
+    let servers = servers.ok_or_else(no_servers)?;
+    let (trust_domain, statement) = match (args.trust_domain.zip(args.pin), given) {
+        (Some((trust_domain, pin)), _) => {
             let asked = trust::BundleStatementRequest {
-                servers: &given.servers,
+                servers: &servers,
                 trust_domain: &trust_domain,
                 pin,
                 min_position: (0, 0),
@@ -160,12 +203,14 @@ async fn add(args: AddArgs, context: &Context) -> Result<(), Failure> {
             let statement = asked.send(host).await?;
             (trust_domain, statement)
         }
-        _ => identify_cluster(&given, context).await?,
+        (None, Some(given)) => identify_cluster(&given, context).await?,
+        (None, None) => return Err(no_servers()),
     };
     let identity = connect.identity.as_ref();
+    let identity = identity.or(old.as_ref().and_then(|old| old.identity.as_ref()));
     let identity = identity.filter(|path| !path.as_os_str().is_empty());
     let cluster = ClusterContext {
-        servers: given.servers,
+        servers,
         trust_domain,
         pin: statement.pin,
         // Store an absolute path so that it works from any directory.

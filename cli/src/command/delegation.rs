@@ -1,11 +1,12 @@
 //! `mintmark delegation`: manages the workloads that may act on behalf of the signed-in user.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::shell::quote;
 use mintmark_client::time_format::format_unix_millis;
@@ -13,6 +14,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
+use tonic::transport::Channel;
 
 use super::grant::EndTime;
 
@@ -55,6 +57,66 @@ Example:
         #[arg(long)]
         audience: Option<String>,
     },
+    /// Show a delegation.
+    #[command(after_help = "Example:\n  mintmark delegation show spiffe://example.org/assistant")]
+    Show(DelegationArg),
+    /// Change the expiry or the entries of a delegation.
+    #[command(
+        after_help = "Example:\n  mintmark delegation update spiffe://example.org/assistant --expires-at 4h"
+    )]
+    Update {
+        #[command(flatten)]
+        delegation: DelegationArg,
+        /// When the delegation expires, such as 2h. It ends with your session at the latest.
+        #[arg(long, value_name = "TIME")]
+        expires_at: Option<EndTime>,
+        /// Delegate only to this entry of the workload. Can be repeated, and replaces the current entries.
+        #[arg(long = "entry-id", value_name = "ENTRY_ID")]
+        entry_ids: Vec<String>,
+    },
+}
+
+/// Selects one of the user's delegations.
+#[derive(Debug, Args)]
+pub struct DelegationArg {
+    /// SPIFFE ID of the workload.
+    #[arg(value_name = "SPIFFE_ID")]
+    program: SpiffeId,
+    /// Service of the delegation, if the workload has several.
+    #[arg(long)]
+    audience: Option<String>,
+}
+
+impl DelegationArg {
+    async fn find(
+        &self,
+        client: &mut ExchangeClient<Channel>,
+    ) -> Result<wire::Delegation, Failure> {
+        let mut found = list(client).await?;
+        found.retain(|one| {
+            one.program == self.program.as_str()
+                && self
+                    .audience
+                    .as_ref()
+                    .is_none_or(|audience| *audience == one.audience)
+        });
+        if found.len() > 1 {
+            let audiences = Vec::from_iter(found.iter().map(|one| one.audience.as_str()));
+            let message = format!("{} has {} delegations", self.program, found.len());
+            return Err(Failure::new("MM-3210", Exit::Usage, message)
+                .with_reason(audiences.join("\n"))
+                .with_next_step("select one with --audience"));
+        }
+        found
+            .pop()
+            .ok_or_else(|| resource::not_found(self.program.as_str(), "delegation"))
+    }
+}
+
+async fn list(client: &mut ExchangeClient<Channel>) -> Result<Vec<wire::Delegation>, Failure> {
+    let request = client.list_delegations(wire::ListDelegationsRequest {});
+    let listed = send_request("list your delegations", request).await;
+    Ok(listed.map_err(name_sign_in)?.delegations)
 }
 
 fn describe(delegation: &wire::Delegation) -> Record {
@@ -88,11 +150,38 @@ pub async fn run(command: DelegationCommand, context: &Context) -> Result<(), Fa
             print_created(made, until, context)
         }
         DelegationCommand::List => {
-            let asked = client.list_delegations(wire::ListDelegationsRequest {});
-            let listed = send_request("list your delegations", asked).await;
-            let listed = listed.map_err(name_sign_in)?;
-            let records = listed.delegations.iter().map(describe);
-            context.output.print_records(records, "delegations")
+            let listed = list(&mut client).await?;
+            context
+                .output
+                .print_records(listed.iter().map(describe), "delegations")
+        }
+        DelegationCommand::Show(delegation) => {
+            let found = delegation.find(&mut client).await?;
+            context.output.print_record(&describe(&found))
+        }
+        DelegationCommand::Update {
+            delegation,
+            expires_at,
+            entry_ids,
+        } => {
+            let old = delegation.find(&mut client).await?;
+            let until = expires_at.map(|end| end.resolve(context.now()));
+            let request = wire::CreateDelegationRequest {
+                program: old.program,
+                audience: old.audience,
+                until_ms: until.map_or(old.until_ms, Timestamp::unix_millis),
+                entry_ids: if entry_ids.is_empty() {
+                    old.entry_ids
+                } else {
+                    entry_ids
+                },
+            };
+            let updated = client.create_delegation(request);
+            print_created(
+                send_request("update the delegation", updated).await?,
+                until,
+                context,
+            )
         }
         DelegationCommand::End { program, audience } => {
             let ended = program.to_string();

@@ -2,19 +2,14 @@
 
 pub mod advice;
 pub mod apply;
-pub mod changes;
-pub mod document;
 pub mod dry_run;
 pub mod export;
-pub mod field_formats;
 pub mod lifetimes;
 pub mod local_selectors;
 pub mod parents;
 pub mod requests;
 pub mod safeguards;
-pub mod syntax_errors;
 pub mod warnings;
-mod yaml_mistakes;
 
 use std::path::{Path, PathBuf};
 
@@ -23,8 +18,10 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::federation::warn_about_foreign_ids;
 use mintmark_cli_common::join_token::is_join_token_alias;
+use mintmark_cli_common::names::{Names, Subject};
 use mintmark_cli_common::output::OutputFormat;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
@@ -37,6 +34,8 @@ use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::types;
 use tonic::transport::Channel;
+
+pub use mintmark_cli_common::entries::{changes, document, field_formats, syntax_errors};
 
 use self::document::{EntryDocument, SelectorDocument};
 use self::field_formats::ExpiryArg;
@@ -139,6 +138,7 @@ pub struct FieldArgs {
     #[arg(long)]
     spiffe_id: Option<String>,
     /// SPIFFE ID of the parent: the agent, node alias or server authorized to serve this entry.
+    /// Also accepts the forms that `entry list` shows: /PATH or agent:NAME.
     #[arg(long)]
     parent_id: Option<String>,
     /// Selector that the workload must match. Repeat to require several.
@@ -205,7 +205,7 @@ pub struct FilterArgs {
     /// Filter by SPIFFE ID.
     #[arg(long)]
     spiffe_id: Option<String>,
-    /// Filter by parent ID.
+    /// Filter by parent: its SPIFFE ID, /PATH or agent:NAME.
     #[arg(long)]
     parent_id: Option<String>,
     /// Filter by selector. Repeat to require several.
@@ -221,7 +221,18 @@ pub struct FilterArgs {
     consistency: ConsistencyArgs,
 }
 
-pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure> {
+pub async fn run(mut command: EntryCommand, context: &Context) -> Result<(), Failure> {
+    let parent = match &mut command {
+        EntryCommand::Create(CreateArgs { fields, .. })
+        | EntryCommand::Update(UpdateArgs { fields, .. }) => fields.parent_id.as_mut(),
+        EntryCommand::List(filter) | EntryCommand::Export(filter) | EntryCommand::Count(filter) => {
+            filter.parent_id.as_mut()
+        }
+        _ => None,
+    };
+    if let Some(parent) = parent {
+        *parent = parents::resolve_parent(parent, context).await?;
+    }
     // Parse first, so that mistakes in files are reported even if no server is reachable.
     let new = match &command {
         EntryCommand::Create(args) => args.entries(context)?,
@@ -244,19 +255,21 @@ pub async fn run(command: EntryCommand, context: &Context) -> Result<(), Failure
         EntryCommand::Show { id, freshness } => {
             let id = resolve_entry_id(&mut client, id).await?;
             let entry = get(&mut client, &id, "show the entry", freshness.consistency).await?;
-            context.output.print_record(&entry.describe())
+            resource::print_one(entry.describe(), context).await
         }
         EntryCommand::List(filter) => {
             let entries = list(&mut client, &filter).await?;
-            context
-                .output
-                .print_records(entries.iter().map(EntryDocument::describe), "entries")?;
-            if context.output.format() == OutputFormat::Table
-                && advice::has_indistinguishable_rows(&entries)
-            {
-                print_note("\nSome entries differ only in their parent, which -o wide shows.");
-            }
-            Ok(())
+            // Records are built one at a time, because there may be 100,000 entries.
+            let mut names = Names::default();
+            let parents = entries
+                .iter()
+                .filter_map(|one| Subject::parse(&one.parent_id));
+            names.fetch(Vec::from_iter(parents), context).await;
+            let wide = context.output.format() == OutputFormat::Wide;
+            let records = entries
+                .iter()
+                .map(|one| one.describe().with_names(&names, wide));
+            context.output.print_records(records, "entries")
         }
         EntryCommand::Update(args) => update(&mut client, args, context).await,
         EntryCommand::Apply(args) => apply::run(&mut client, &args, context).await,

@@ -89,6 +89,11 @@ Example:
         /// Trust domain name.
         trust_domain: TrustDomain,
     },
+    /// Replace the bundle endpoint or the bundle of a federated trust domain.
+    #[command(after_help = "\
+Example:
+  mintmark federation update partner.example --invitation invitation.txt")]
+    Update(AcceptArgs),
 }
 
 pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Failure> {
@@ -102,6 +107,12 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
             let before = known.find(|domain| domain.trust_domain == name.as_str());
             let warnings = accept::run(&args, channel.clone(), context).await?;
             show_change(channel, name, before.as_ref(), warnings, context).await
+        }
+        FederationCommand::Update(args) => {
+            let name = &args.trust_domain;
+            let before = find(channel.clone(), name, Consistency::Linearizable).await?;
+            let warnings = accept::run(&args, channel.clone(), context).await?;
+            show_change(channel, name, Some(&before), warnings, context).await
         }
         FederationCommand::List(freshness) => {
             let domains = list_domains(channel, freshness.consistency).await?;

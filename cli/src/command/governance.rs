@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::duration::{Seconds, with_days};
 use mintmark_cli_common::record;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
@@ -148,7 +148,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     let rule = stands.rule.unwrap_or_default();
     let needs = match stands.rule {
         None => "nothing: one admin is enough. Change that with --require or --delay".to_owned(),
-        Some(rule) => describe_rule(&rule),
+        Some(rule) => with_days(&describe_rule(&rule)),
     };
     let approvers = stands.possible_approvers;
     let record = record! {

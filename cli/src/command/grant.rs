@@ -3,15 +3,17 @@
 mod create_args;
 mod end_time;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::grants::{list_grants, parse_grant};
+use mintmark_client::notice::print_note;
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::governance::v1 as wire;
@@ -69,6 +71,27 @@ A file has one table for each grant:
         #[arg(value_name = "GRANT_ID", required = true)]
         ids: Vec<GrantId>,
     },
+    /// Change the expiry or the review date of a grant.
+    #[command(after_help = "\
+Unspecified fields are left unchanged, and --reason replaces the stored justification. The selectors, role and scope identify
+a grant. To change them, create another grant and delete this one.
+
+Example:
+  mintmark grant update 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d --expires-at 30d --reason OPS-512")]
+    Update(UpdateArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Grant ID, from `mintmark grant list`.
+    #[arg(value_name = "GRANT_ID")]
+    id: GrantId,
+    /// When the grant expires, as a duration such as 8h or 90d, or a date.
+    #[arg(long, value_name = "TIME")]
+    expires_at: Option<EndTime>,
+    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
+    #[arg(long, value_name = "TIME")]
+    review_by: Option<EndTime>,
 }
 
 pub(super) fn describe(grant: &Grant, now: Timestamp) -> Record {
@@ -83,7 +106,7 @@ pub(super) fn describe(grant: &Grant, now: Timestamp) -> Record {
         "id": grant.id.to_string() => column("ID"), label("grant");
         "role": grant.role.name() => column("ROLE"), label("role");
         "scope": grant.scope => column("SCOPE"), label("scope");
-        "who": grant.who => column("WHO"), label("who");
+        "who": grant.who => column("WHO"), label("who"), names;
         "state": state => column("STATE"), label("state");
         "until": grant.until => optional, column("UNTIL"), label("until");
         "review_by": grant.review_by => optional, wide("REVIEW BY"), label("review by");
@@ -107,19 +130,51 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
             let mut client = connect_governance(context).await?;
             let grants = list_grants(&mut client, freshness.consistency).await?;
             let records = grants.iter().map(|grant| describe(grant, context.now()));
-            context.output.print_records(records, "grants")
+            resource::print_list(records.collect(), "grants", context).await
         }
         GrantCommand::Show { id, freshness } => {
             let mut client = connect_governance(context).await?;
-            let grants = list_grants(&mut client, freshness.consistency).await?;
-            let Some(grant) = grants.iter().find(|grant| grant.id == id) else {
-                let what = format!("grant {id} not found");
-                return Err(Failure::new("MM-3602", Exit::NotFound, what));
-            };
-            context.output.print_record(&describe(grant, context.now()))
+            let grant = find(&mut client, id, freshness.consistency).await?;
+            resource::print_one(describe(&grant, context.now()), context).await
         }
+        GrantCommand::Update(args) => update(args, context).await,
         GrantCommand::Delete { ids } => delete(&ids, context).await,
     }
+}
+
+async fn find(
+    client: &mut GovernanceClient<Channel>,
+    id: GrantId,
+    consistency: Consistency,
+) -> Result<Grant, Failure> {
+    let mut grants = list_grants(client, consistency).await?.into_iter();
+    grants.find(|grant| grant.id == id).ok_or_else(|| {
+        let what = format!("grant {id} not found");
+        Failure::new("MM-3602", Exit::NotFound, what)
+    })
+}
+
+async fn update(args: UpdateArgs, context: &Context) -> Result<(), Failure> {
+    let mut client = connect_governance(context).await?;
+    let old = find(&mut client, args.id, Consistency::Linearizable).await?;
+    let resolve = |end: Option<EndTime>| end.map(|end| end.resolve(context.now()));
+    let reason = context.args.approval.reason.as_ref();
+    let grant = Grant {
+        until: resolve(args.expires_at).or(old.until),
+        review_by: resolve(args.review_by).or(old.review_by),
+        basis: reason.unwrap_or(&old.basis).clone(),
+        ..old.clone()
+    };
+    if grant == old {
+        print_note("nothing to change: specify a field, such as --expires-at 30d");
+        return print_grants(&[old], context);
+    }
+    let request = wire::PutGrantRequest {
+        grant: Some((&grant).into()),
+    };
+    let call = async |request| client.put_grant(request).await;
+    let updated = send_with_approval(context, "update the grant", request, call).await?;
+    print_grants(&[parse_grant(updated.grant.as_ref())?], context)
 }
 
 async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {

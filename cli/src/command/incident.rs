@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
@@ -274,7 +275,7 @@ pub async fn run(command: IncidentCommand, context: &Context) -> Result<(), Fail
             return export(args, &incident, &channel, context).await;
         }
     };
-    context.output.print_record(&describe(&changed, now))
+    resource::print_one(describe(&changed, now), context).await
 }
 
 fn warn_of_open_duties(incident: &Incident, now: Timestamp) {

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
@@ -15,6 +16,7 @@ use mintmark_governance::token_issuer::TokenIssuer;
 use mintmark_proto::mintmark::exchange::v1 as wire;
 use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Deserialize;
+use tonic::transport::Channel;
 
 /// The default GitHub issuer. An enterprise can have its own.
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
@@ -49,6 +51,20 @@ Examples:
         #[arg(value_name = "NAME")]
         name: String,
     },
+    /// Show an issuer.
+    #[command(after_help = "Example:\n  mintmark issuer show github")]
+    Show {
+        /// Issuer name.
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
+    /// Change an issuer. Unspecified fields are left unchanged.
+    #[command(mut_arg("replace", |arg| arg.hide(true)), after_help = "\
+A repeatable flag replaces the whole list.
+
+Example:
+  mintmark issuer update prod --keys jwks.json")]
+    Update(AddArgs),
 }
 
 /// The platform that issues the tokens.
@@ -113,17 +129,32 @@ pub struct IssuerDocument {
 }
 
 impl AddArgs {
-    fn issuer(&self, context: &Context) -> Result<wire::TokenIssuer, Failure> {
+    /// Builds the issuer from the flags. `old` supplies the fields that they omit.
+    fn issuer(
+        &self,
+        old: Option<wire::TokenIssuer>,
+        context: &Context,
+    ) -> Result<wire::TokenIssuer, Failure> {
         let keys = self.keys.as_deref().map(|path| context.read_text(path));
+        let old = old.unwrap_or_default();
+        let old_platform = PlatformArg::from_str(platform_name(&old), true).ok();
+        let text = |old: String| Some(old).filter(|old| !old.is_empty());
+        let list = |given: &[String], old| {
+            if given.is_empty() {
+                old
+            } else {
+                given.to_vec()
+            }
+        };
         let document = IssuerDocument {
             name: self.name.clone(),
-            platform: self.platform,
-            url: self.url.clone(),
-            audience: self.audience.clone(),
-            keys: keys.transpose()?,
+            platform: self.platform.or(old_platform),
+            url: self.url.clone().or(text(old.url)),
+            audience: self.audience.clone().or(text(old.audience)),
+            keys: keys.transpose()?.or(String::from_utf8(old.keys).ok()),
             keys_file: None,
-            owner_claims: self.owner_claim.clone(),
-            claims: self.claim.clone(),
+            owner_claims: list(&self.owner_claim, old.owner_claims),
+            claims: list(&self.claim, old.claims),
         };
         document.to_wire()
     }
@@ -242,36 +273,62 @@ fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
     }
 }
 
+fn describe_all(listed: &wire::ListIssuersResponse) -> Vec<Record> {
+    let parent = format!("spiffe://{}/spire/issuer", listed.trust_domain);
+    let issuers = listed.issuers.iter();
+    issuers
+        .map(|one| describe(one, &format!("{parent}/{}", one.name)))
+        .collect()
+}
+
+async fn list(client: &mut ExchangeClient<Channel>) -> Result<wire::ListIssuersResponse, Failure> {
+    let request = client.list_issuers(wire::ListIssuersRequest {});
+    send_request("list the issuers", request).await
+}
+
+async fn put(
+    client: &mut ExchangeClient<Channel>,
+    args: &AddArgs,
+    old: Option<wire::TokenIssuer>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let asked = wire::PutIssuerRequest {
+        replace: args.replace || old.is_some(),
+        issuer: Some(args.issuer(old, context)?),
+    };
+    let call = async |asked| client.put_issuer(asked).await;
+    let put = send_with_approval(context, "save the issuer", asked, call).await?;
+    let issuer = put.issuer.unwrap_or_default();
+    if !issuer.url.contains("://") {
+        print_note(
+            "Most issuer URLs start with https://. Compare the URL with the `iss` claim of a token.",
+        );
+    }
+    for warning in issuer_warnings(&issuer) {
+        print_note(&format!("warning: {warning}"));
+    }
+    context
+        .output
+        .print_record(&describe(&issuer, &put.parent_id))
+}
+
 pub async fn run(command: IssuerCommand, context: &Context) -> Result<(), Failure> {
     let mut client = ExchangeClient::new(context.args.connect_server(&context.host).await?);
     match command {
-        IssuerCommand::Add(args) => {
-            let asked = wire::PutIssuerRequest {
-                issuer: Some(args.issuer(context)?),
-                replace: args.replace,
-            };
-            let call = async |asked| client.put_issuer(asked).await;
-            let put = send_with_approval(context, "add the issuer", asked, call).await?;
-            let issuer = put.issuer.unwrap_or_default();
-            if !issuer.url.contains("://") {
-                print_note(
-                    "Most issuer URLs start with https://. Compare the URL with the `iss` claim of a token.",
-                );
-            }
-            for warning in issuer_warnings(&issuer) {
-                print_note(&format!("warning: {warning}"));
-            }
-            context
-                .output
-                .print_record(&describe(&issuer, &put.parent_id))
+        IssuerCommand::Add(args) => put(&mut client, &args, None, context).await,
+        IssuerCommand::Update(args) => {
+            let mut issuers = list(&mut client).await?.issuers.into_iter();
+            let old = issuers.find(|one| one.name == args.name);
+            let old = old.ok_or_else(|| resource::not_found(&args.name, "issuer"))?;
+            put(&mut client, &args, Some(old), context).await
         }
         IssuerCommand::List => {
-            let asked = client.list_issuers(wire::ListIssuersRequest {});
-            let listed = send_request("list the issuers", asked).await?;
-            let parent = format!("spiffe://{}/spire/issuer", listed.trust_domain);
-            let issuers = listed.issuers.iter();
-            let records = issuers.map(|one| describe(one, &format!("{parent}/{}", one.name)));
+            let records = describe_all(&list(&mut client).await?);
             context.output.print_records(records, "issuers")
+        }
+        IssuerCommand::Show { name } => {
+            let records = describe_all(&list(&mut client).await?);
+            resource::show(records, &name, "issuer", context).await
         }
         IssuerCommand::Remove { name } => {
             let asked = wire::RemoveIssuerRequest { name: name.clone() };

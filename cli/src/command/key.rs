@@ -7,12 +7,15 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::Seconds;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
+use mintmark_cli_common::short_ids::is_long;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
+use tonic::transport::Channel;
 
 /// Subcommands of `mintmark key`.
 #[derive(Debug, Subcommand)]
@@ -41,7 +44,7 @@ Examples:
   mintmark key rotate 4f… --ttl 30d --write deploy.key
   mintmark key rotate 4f… --ttl 30d --overlap 0")]
     Rotate {
-        /// Key ID, from `mintmark key list`.
+        /// Key ID or label, from `mintmark key list`.
         #[arg(value_name = "ID")]
         id: String,
         /// How long the old secret remains valid, at most until it expires. Use 0 to invalidate it immediately.
@@ -54,7 +57,14 @@ Examples:
     #[command(after_help = "Example:\n  mintmark key delete 4f…")]
     #[command(name = "delete", alias = "revoke")]
     Revoke {
-        /// Key ID, from `mintmark key list`.
+        /// Key ID or label, from `mintmark key list`.
+        #[arg(value_name = "ID")]
+        id: String,
+    },
+    /// Show an API key, without its secret.
+    #[command(after_help = "Example:\n  mintmark key show deployments")]
+    Show {
+        /// Key ID or label, from `mintmark key list`.
         #[arg(value_name = "ID")]
         id: String,
     },
@@ -82,7 +92,7 @@ fn describe(key: wire::Key) -> Record {
     let until = Vec::from_iter(key.until_ms.into_iter().map(format_unix_millis));
     record! {
         "id": key.id => column("ID");
-        "label": key.label => column("LABEL");
+        "label": key.label => column("LABEL"), lookup_name;
         "until": until => column("UNTIL"), text(until.join(", "));
         "last_used": format_optional_unix_millis(key.last_used_at_ms) => optional, column("LAST USED"), or("never");
     }
@@ -102,12 +112,11 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             let made = send_with_approval(context, "create a key", asked, call).await?;
             hand_out(made, secret_args.write, context)
         }
-        KeyCommand::List => {
-            let asked = client.list_keys(wire::ListKeysRequest {});
-            let keys = send_request("list the keys", asked).await?.keys;
-            context
-                .output
-                .print_records(keys.into_iter().map(describe), "keys")
+        KeyCommand::List => context
+            .output
+            .print_records(list(&mut client).await?, "keys"),
+        KeyCommand::Show { id } => {
+            resource::show(list(&mut client).await?, &id, "key", context).await
         }
         KeyCommand::Rotate {
             id,
@@ -115,7 +124,7 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             secret_args,
         } => {
             let asked = wire::RotateKeyRequest {
-                id,
+                id: resolve(&mut client, id).await?,
                 life_seconds: secret_args.ttl.0.into(),
                 overlap_seconds: overlap,
             };
@@ -124,12 +133,26 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             hand_out(made, secret_args.write, context)
         }
         KeyCommand::Revoke { id } => {
+            let id = resolve(&mut client, id).await?;
             let asked = client.revoke_key(wire::RevokeKeyRequest { id: id.clone() });
             send_request("revoke the key", asked).await?;
             context
                 .output
                 .print_record(&record! { "revoked": id => label("revoked") })
         }
+    }
+}
+
+async fn list(client: &mut SignInClient<Channel>) -> Result<Vec<Record>, Failure> {
+    let request = client.list_keys(wire::ListKeysRequest {});
+    let keys = send_request("list the keys", request).await?.keys;
+    Ok(keys.into_iter().map(describe).collect())
+}
+
+async fn resolve(client: &mut SignInClient<Channel>, input: String) -> Result<String, Failure> {
+    match is_long(&input) {
+        true => Ok(input),
+        false => Ok(resource::find(list(client).await?, &input, "key")?.id()),
     }
 }
 

@@ -50,6 +50,13 @@ Examples:
         /// Name of the cluster.
         name: String,
     },
+    /// Change the settings of a connected cluster, and delete the entries that they no longer allow.
+    #[command(mut_arg("replace", |arg| arg.hide(true)), after_help = "\
+Unspecified settings are left unchanged. A repeatable flag replaces the whole list.
+
+Example:
+  mintmark kubernetes update west --scope /ns/shop --scope /ns/billing")]
+    Update(Box<ConnectArgs>),
 }
 
 /// Arguments of `mintmark kubernetes create`.
@@ -71,9 +78,9 @@ pub struct ConnectArgs {
     /// Allow custom resources to manage the federation with this trust domain. Can be repeated.
     #[arg(long, value_name = "TRUST_DOMAIN", value_delimiter = ',')]
     federates_with: Vec<String>,
-    /// Namespace of the agents.
-    #[arg(long, default_value = "mintmark")]
-    namespace: String,
+    /// Namespace of the agents (default: mintmark).
+    #[arg(long)]
+    namespace: Option<String>,
     /// Sign Pod Certificates under this name, such as example.org/spiffe. Requires Kubernetes 1.37.
     #[arg(long, value_name = "NAME")]
     signer_name: Option<String>,
@@ -100,20 +107,28 @@ pub struct ServerAddresses {
 }
 
 impl ConnectArgs {
-    fn cluster(&self) -> wire::Cluster {
-        let mut identities: Vec<_> = self.identities.iter().map(Scope::to_string).collect();
-        if identities.is_empty() {
-            identities.push(format!("/clusters/{}", self.name));
-        }
+    fn defaults(&self) -> wire::Cluster {
         wire::Cluster {
             name: self.name.clone(),
-            identities,
-            dns_suffixes: self.dns_suffix.clone(),
-            federates_with: self.federates_with.clone(),
-            namespace: self.namespace.clone(),
-            signer_name: self.signer_name.clone().unwrap_or_default(),
-            class_name: self.class_name.clone().unwrap_or_default(),
-            cluster_domain: self.cluster_domain.clone().unwrap_or_default(),
+            identities: vec![format!("/clusters/{}", self.name)],
+            namespace: "mintmark".to_owned(),
+            ..wire::Cluster::default()
+        }
+    }
+
+    /// Overrides the settings of `base` with the flags that were given.
+    fn apply_to(&self, base: wire::Cluster) -> wire::Cluster {
+        let list = |given: Vec<String>, old| if given.is_empty() { old } else { given };
+        let identities = self.identities.iter().map(Scope::to_string).collect();
+        wire::Cluster {
+            name: base.name,
+            identities: list(identities, base.identities),
+            dns_suffixes: list(self.dns_suffix.clone(), base.dns_suffixes),
+            federates_with: list(self.federates_with.clone(), base.federates_with),
+            namespace: self.namespace.clone().unwrap_or(base.namespace),
+            signer_name: self.signer_name.clone().unwrap_or(base.signer_name),
+            class_name: self.class_name.clone().unwrap_or(base.class_name),
+            cluster_domain: self.cluster_domain.clone().unwrap_or(base.cluster_domain),
         }
     }
 }
@@ -203,8 +218,25 @@ async fn list(client: &mut Client) -> Result<wire::ListClustersResponse, Failure
     send_request("list the Kubernetes clusters", request).await
 }
 
-async fn connect(args: &ConnectArgs, mut client: Client, context: &Context) -> Result<(), Failure> {
-    let (cluster, listed) = (Some(args.cluster()), list(&mut client).await?);
+fn find<'a>(
+    listed: &'a wire::ListClustersResponse,
+    name: &str,
+) -> Result<&'a wire::ClusterInfo, Failure> {
+    let info = listed.clusters.iter().find(|info| name_of(info) == name);
+    info.ok_or_else(|| {
+        let message = format!("Kubernetes cluster {name:?} is not connected");
+        Failure::new("MM-3851", Exit::NotFound, message)
+            .with_next_step("find its name with `mintmark kubernetes list`")
+    })
+}
+
+async fn connect(
+    args: &ConnectArgs,
+    base: wire::Cluster,
+    mut client: Client,
+    context: &Context,
+) -> Result<(), Failure> {
+    let (cluster, listed) = (Some(args.apply_to(base)), list(&mut client).await?);
     if !args.federates_with.is_empty()
         && let Some(known) =
             federated_names(context.args.connect_server(&context.host).await?).await
@@ -237,7 +269,13 @@ async fn connect(args: &ConnectArgs, mut client: Client, context: &Context) -> R
 pub async fn run(command: KubernetesCommand, context: &Context) -> Result<(), Failure> {
     let mut client = Client::new(context.args.connect_server(&context.host).await?);
     match command {
-        KubernetesCommand::Connect(args) => connect(&args, client, context).await,
+        KubernetesCommand::Connect(args) => connect(&args, args.defaults(), client, context).await,
+        KubernetesCommand::Update(mut args) => {
+            let listed = list(&mut client).await?;
+            let old = find(&listed, &args.name)?.cluster.clone();
+            args.replace = true;
+            connect(&args, old.unwrap_or_default(), client, context).await
+        }
         KubernetesCommand::List => {
             let all = list(&mut client).await?.clusters;
             let records = all.iter().map(|info| describe(info, &all));
@@ -245,13 +283,7 @@ pub async fn run(command: KubernetesCommand, context: &Context) -> Result<(), Fa
         }
         KubernetesCommand::Show { name, servers } => {
             let listed = list(&mut client).await?;
-            let info = listed.clusters.iter().find(|info| name_of(info) == name);
-            let info = info.ok_or_else(|| {
-                let message = format!("Kubernetes cluster {name:?} is not connected");
-                Failure::new("MM-3851", Exit::NotFound, message)
-                    .with_next_step("find its name with `mintmark kubernetes list`")
-            })?;
-            print_with_setup(context, info, &listed, &servers)
+            print_with_setup(context, find(&listed, &name)?, &listed, &servers)
         }
         KubernetesCommand::Delete { name } => {
             let request = wire::DeleteClusterRequest { name: name.clone() };

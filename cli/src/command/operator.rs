@@ -1,14 +1,13 @@
 //! `mintmark operator`: lists, suspends and resumes operators.
 
-use std::str::FromStr;
-
 use clap::Subcommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::consistency::ConsistencyArgs;
+use mintmark_client::consistency::{Consistency, ConsistencyArgs};
 use mintmark_client::failure::{Failure, invalid_response_error};
 use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
@@ -36,41 +35,50 @@ A suspended operator cannot sign in.
 Example:
   mintmark operator suspend 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Suspend {
-        /// Operator ID, or the operator's SPIFFE ID.
+        /// Operator ID, SPIFFE ID or name, from `mintmark operator list`.
         #[arg(value_name = "OPERATOR_ID")]
-        id: OperatorArg,
+        id: String,
     },
     /// Erase the name that the identity provider supplied for an operator, leaving only their ID in the audit log.
     #[command(
         after_help = "Example:\n  mintmark operator erase-name 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
     )]
     EraseName {
-        /// Operator ID, or the operator's SPIFFE ID.
+        /// Operator ID, SPIFFE ID or name, from `mintmark operator list`.
         #[arg(value_name = "OPERATOR_ID")]
-        id: OperatorArg,
+        id: String,
     },
     /// Reinstate a suspended operator.
     #[command(after_help = "Example:\n  mintmark operator resume 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Resume {
-        /// Operator ID, or the operator's SPIFFE ID.
+        /// Operator ID, SPIFFE ID or name, from `mintmark operator list`.
         #[arg(value_name = "OPERATOR_ID")]
-        id: OperatorArg,
+        id: String,
+    },
+    /// Show an operator.
+    #[command(after_help = "Example:\n  mintmark operator show grace@example.org")]
+    Show {
+        /// Operator ID, SPIFFE ID or name, from `mintmark operator list`.
+        #[arg(value_name = "OPERATOR_ID")]
+        id: String,
+        #[command(flatten)]
+        freshness: ConsistencyArgs,
     },
 }
 
-/// An operator, given as an ID from the list or a SPIFFE ID from the audit log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OperatorArg(OperatorId);
+/// Parses an ID from the list or a SPIFFE ID from the audit log.
+fn parse_id(text: &str) -> Option<OperatorId> {
+    let of_spiffe_id = SpiffeId::parse(text).ok().and_then(|id| id.operator());
+    of_spiffe_id.or_else(|| text.parse().ok())
+}
 
-impl FromStr for OperatorArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if let Some(id) = SpiffeId::parse(text).ok().and_then(|id| id.operator()) {
-            return Ok(Self(id));
-        }
-        text.parse().map(Self).map_err(|error| format!("{error}"))
+/// Resolves a name to an ID. An ID is used without a lookup, so that suspending an operator depends on nothing else.
+async fn resolve(input: &str, context: &Context) -> Result<String, Failure> {
+    if let Some(id) = parse_id(input) {
+        return Ok(id.to_string());
     }
+    let records = list(Consistency::Linearizable, context).await?;
+    Ok(resource::find(records, input, "operator")?.id())
 }
 
 fn parse_operator(wire: Option<&state::Operator>) -> Result<Operator, Failure> {
@@ -88,7 +96,7 @@ fn describe(operator: &Operator, name: &str, now: Timestamp) -> Record {
     };
     record! {
         "id": operator.id.to_string() => column("ID"), label("operator");
-        "name": name => omit_empty, column("NAME");
+        "name": name => omit_empty, column("NAME"), lookup_name;
         "state": state => column("STATE"), label("state");
         "signed_in_at": operator.signed_in_at => column("SIGNED IN"), label("signed in");
         "session_until": operator.session_until => column("SESSION UNTIL"), label("session until");
@@ -103,19 +111,24 @@ fn print(wire: Option<&state::Operator>, context: &Context) -> Result<(), Failur
 
 pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Failure> {
     match command {
-        OperatorCommand::List(freshness) => list(freshness, context).await,
-        OperatorCommand::Suspend {
-            id: OperatorArg(id),
-        } => {
+        OperatorCommand::List(freshness) => {
+            let records = list(freshness.consistency, context).await?;
+            context.output.print_records(records, "operators")
+        }
+        OperatorCommand::Show { id, freshness } => {
+            let id = parse_id(&id).map_or(id, |id| id.to_string());
+            let records = list(freshness.consistency, context).await?;
+            resource::show(records, &id, "operator", context).await
+        }
+        OperatorCommand::Suspend { id } => {
+            let id = resolve(&id, context).await?;
             let mut client = grant::connect_governance(context).await?;
-            let asked = wire::SuspendOperatorRequest { id: id.to_string() };
+            let asked = wire::SuspendOperatorRequest { id };
             let done = send_request("suspend the operator", client.suspend_operator(asked)).await?;
             print(done.operator.as_ref(), context)
         }
-        OperatorCommand::EraseName {
-            id: OperatorArg(id),
-        } => {
-            let operator_id = id.to_string();
+        OperatorCommand::EraseName { id } => {
+            let operator_id = resolve(&id, context).await?;
             let mut client = SignInClient::new(context.args.connect_server(&context.host).await?);
             let asked = EraseNameRequest {
                 operator_id: operator_id.clone(),
@@ -124,11 +137,10 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
             let erased = record! { "erased_name_of": operator_id => label("erased the name of") };
             context.output.print_record(&erased)
         }
-        OperatorCommand::Resume {
-            id: OperatorArg(id),
-        } => {
+        OperatorCommand::Resume { id } => {
+            let id = resolve(&id, context).await?;
             let mut client = grant::connect_governance(context).await?;
-            let asked = wire::ResumeOperatorRequest { id: id.to_string() };
+            let asked = wire::ResumeOperatorRequest { id };
             let call = async |asked| client.resume_operator(asked).await;
             let done = send_with_approval(context, "resume the operator", asked, call).await?;
             print(done.operator.as_ref(), context)
@@ -136,7 +148,7 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
     }
 }
 
-async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Failure> {
+async fn list(consistency: Consistency, context: &Context) -> Result<Vec<Record>, Failure> {
     let mut client = grant::connect_governance(context).await?;
     let mut operators = Vec::new();
     let mut page_token = String::new();
@@ -146,7 +158,6 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
             page_token,
         };
         let page = consistency
-            .consistency
             .send_request("list operators", asked, |asked| {
                 client.list_operators(asked)
             })
@@ -166,7 +177,7 @@ async fn list(consistency: ConsistencyArgs, context: &Context) -> Result<(), Fai
         let name = names.remove(&operator.id.to_string()).unwrap_or_default();
         describe(operator, &name, context.now())
     });
-    context.output.print_records(records, "operators")
+    Ok(records.collect())
 }
 
 #[cfg(test)]
@@ -176,11 +187,10 @@ mod tests {
     #[test]
     fn an_operator_is_named_by_its_id_or_its_spiffe_id() {
         let id = "5b0e6f7a8b9c4d51a8f2660e9d4b1c0d";
-        let named = |text: &str| text.parse::<OperatorArg>();
         let long = format!("spiffe://example.org/mintmark/operator/{id}");
-        assert_eq!(named(id), named(&long));
-        assert!(named(id).is_ok());
-        assert!(named("alice").is_err());
-        assert!(named("spiffe://example.org/alice").is_err());
+        assert_eq!(parse_id(id), parse_id(&long));
+        assert!(parse_id(id).is_some());
+        assert!(parse_id("alice").is_none());
+        assert!(parse_id("spiffe://example.org/alice").is_none());
     }
 }

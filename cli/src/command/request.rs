@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::{
     APPROVAL_POLL_INTERVAL, connect_approvals, fetch_obstacles, get_request, wait_for_approval,
     warn_about_obstacle,
@@ -144,16 +145,14 @@ pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failu
                 found.request.unwrap_or_default(),
                 fetch_obstacles(&id, context).await,
             );
-            context
-                .output
-                .print_record(&describe_checked(&request, &obstacles))
+            resource::print_one(describe_checked(&request, &obstacles), context).await
         }
         RequestCommand::Approve(args) => approve(&args, context).await,
         RequestCommand::Deny(RequestArg { id }) => {
             let mut client = connect_approvals(context).await?;
             let asked = client.deny(wire::DenyRequest { id });
             let denied = send_request("deny the request", asked).await?;
-            show(&denied.request.unwrap_or_default(), context)
+            show(&denied.request.unwrap_or_default(), context).await
         }
         RequestCommand::Elevate(args) => elevate(args, context).await,
         RequestCommand::Export(RequestArg { id }) => evidence::export(&id, context).await,
@@ -161,8 +160,8 @@ pub async fn run(command: RequestCommand, context: &Context) -> Result<(), Failu
     }
 }
 
-fn show(request: &ActionRequest, context: &Context) -> Result<(), Failure> {
-    context.output.print_record(&describe(request))
+async fn show(request: &ActionRequest, context: &Context) -> Result<(), Failure> {
+    resource::print_one(describe(request), context).await
 }
 
 /// Returns the open requests, or all of them, oldest first.
@@ -190,7 +189,7 @@ async fn list(all: bool, context: &Context) -> Result<(), Failure> {
     let requests = fetch_requests(all, context).await?;
     let obstacles = fetch_obstacles("", context).await;
     let records = requests.iter().map(|one| describe_checked(one, &obstacles));
-    context.output.print_records(records, "requests")?;
+    resource::print_list(records.collect(), "requests", context).await?;
     if !context.output.is_machine_readable() {
         obstacles.iter().for_each(warn_about_obstacle);
     }
@@ -233,7 +232,7 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
             false => failure,
         }
     });
-    show(&answer?, context)
+    show(&answer?, context).await
 }
 
 /// Waits for approval with an authenticator on the cluster's page.
@@ -262,7 +261,7 @@ async fn approve_in_browser(
             let is_approved = now.approvals.iter().any(|one| one.operator == own);
             let is_over = now.state() != RequestState::Open && now.confirm_by_ms == 0;
             if is_approved || is_over {
-                return show(&now, context);
+                return show(&now, context).await;
             }
         }
     };
@@ -369,7 +368,7 @@ async fn elevate(args: ElevateArgs, context: &Context) -> Result<(), Failure> {
     let request = opened.request.unwrap_or_default();
     let ended = wait_for_approval(&request.id, context).await?;
     if ended.state() == RequestState::Done {
-        return show(&ended, context);
+        return show(&ended, context).await;
     }
     let what = format!(
         "the role was not granted: the request is {}",

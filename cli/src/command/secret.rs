@@ -11,9 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::duration::{Seconds, format_duration};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::error_index::find_error_code;
@@ -23,7 +24,6 @@ use mintmark_client::time_format::format_unix_millis;
 use mintmark_governance::workload_secret::SecretName;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::scope::Scope;
-use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::secrets::v1 as wire;
 use mintmark_proto::mintmark::secrets::v1::secrets_client::SecretsClient;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -162,7 +162,7 @@ pub struct SecretEntryArgs {
 
 fn describe(secret: &wire::Secret) -> Record {
     let due = rotation_due_at(secret);
-    let period = due.map(|_| DurationText(Duration::from_secs(secret.rotate_every_seconds)));
+    let period = due.map(|_| format_duration(Duration::from_secs(secret.rotate_every_seconds)));
     record! {
         "name": secret.name => column("NAME"), label("secret");
         "scope": secret.scope => column("SCOPE"), label("scope");
@@ -171,10 +171,11 @@ fn describe(secret: &wire::Secret) -> Record {
         "changed_at": format_unix_millis(secret.changed_at_ms) => column("CHANGED"), label("changed");
         _: secret.owner => optional_label("owner");
         "rotate_every_seconds": secret.rotate_every_seconds => omit_empty;
-        _: period.map(|period| period.to_string()) => optional_label("rotate every");
+        _: period => optional_label("rotate every");
         "rotation_due": due => optional, column("ROTATION DUE"), optional_label("due"), or("");
-        "entry_ids": secret.entry_ids => label("entries"), or("none yet: mintmark secret allow");
-        _: secret.entry_ids.join(", ") => wide("ENTRIES");
+        "entry_ids": secret.entry_ids => optional_label("entries"), entry_names;
+        _: secret.entry_ids.is_empty().then_some("none yet: mintmark secret allow") => optional_label("entries");
+        _: secret.entry_ids.join(", ") => wide("ENTRIES"), entry_names;
     }
 }
 
@@ -184,10 +185,8 @@ fn rotation_due_at(secret: &wire::Secret) -> Option<Timestamp> {
     (!period.is_zero()).then(|| changed.saturating_add(period))
 }
 
-fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure> {
-    context
-        .output
-        .print_record(&describe(&secret.unwrap_or_default()))
+async fn print(secret: Option<wire::Secret>, context: &Context) -> Result<(), Failure> {
+    resource::print_one(describe(&secret.unwrap_or_default()), context).await
 }
 
 pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failure> {
@@ -228,7 +227,7 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
                 value: new,
             };
             let made = send_request("store the secret", client.create_secret(asked)).await?;
-            print(made.secret, context)
+            print(made.secret, context).await
         }
         SecretCommand::Rotate { name, .. } => {
             let asked = wire::UpdateSecretRequest {
@@ -237,7 +236,7 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
                 ..wire::UpdateSecretRequest::default()
             };
             let made = send_request("replace the value", client.update_secret(asked)).await?;
-            print(made.secret, context)
+            print(made.secret, context).await
         }
         SecretCommand::Set { name, about } => {
             let asked = wire::UpdateSecretRequest {
@@ -247,7 +246,7 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
                 rotate_every_seconds: about.rotate_every.map(|period| period.0.into()),
             };
             let made = send_request("update the secret", client.update_secret(asked)).await?;
-            print(made.secret, context)
+            print(made.secret, context).await
         }
         SecretCommand::Get { name, value: true } => read_value(&mut client, name, context).await,
         SecretCommand::Get { name, .. } => show(&mut client, &name, context).await,
@@ -266,13 +265,13 @@ async fn execute(command: SecretCommand, context: &Context) -> Result<(), Failur
             let asked = wire::AllowEntryRequest { name, entry_id };
             let call = async |asked| client.allow_entry(asked).await;
             let allowed = send_with_approval(context, "allow it", asked, call).await?;
-            print(allowed.secret, context)
+            print(allowed.secret, context).await
         }
         SecretCommand::Withdraw(SecretEntryArgs { name, entry }) => {
             let entry_id = resolve_entry_id(&mut EntryClient::new(channel), entry).await?;
             let name = name.to_string();
             let asked = client.withdraw_entry(wire::WithdrawEntryRequest { name, entry_id });
-            print(send_request("withdraw it", asked).await?.secret, context)
+            print(send_request("withdraw it", asked).await?.secret, context).await
         }
     }
 }
@@ -291,7 +290,7 @@ async fn show_all(
         true => "overdue secrets",
         false => "secrets",
     };
-    context.output.print_records(records, kind)
+    resource::print_list(records.collect(), kind, context).await
 }
 
 async fn show(
@@ -306,7 +305,7 @@ async fn show(
         Failure::from_status("show the secret", &status)
             .with_next_step("list the secrets with `mintmark secret list`")
     })?;
-    print(Some(found), context)
+    print(Some(found), context).await
 }
 
 pub async fn list(client: &mut SecretsClient<Channel>) -> Result<Vec<wire::Secret>, Failure> {

@@ -70,9 +70,16 @@ Examples:
   mintmark token delete 5f0c41d2 9be07a13"
     )]
     Revoke {
-        /// ID from `mintmark token list`, its last digits, or the token itself.
+        /// ID from `mintmark token list`, its last digits, the node alias, or the token itself.
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
+    },
+    /// Show a join token, without its value.
+    #[command(after_help = "Example:\n  mintmark token show 5f0c41d2")]
+    Show {
+        /// ID from `mintmark token list`, its last digits, or the token's node alias.
+        #[arg(value_name = "ID")]
+        id: String,
     },
 }
 
@@ -191,6 +198,7 @@ pub async fn run(command: TokenCommand, context: &Context) -> Result<(), Failure
     let channel = context.args.connect_server(&context.host).await?;
     match command {
         TokenCommand::List => outstanding::list(channel, context).await,
+        TokenCommand::Show { id } => outstanding::show(channel, &id, context).await,
         TokenCommand::Revoke { ids } => outstanding::revoke(channel, &ids, context).await,
         TokenCommand::Generate {
             spiffe_id: alias,

@@ -6,6 +6,10 @@ use serde::ser::{Error as _, SerializeMap as _};
 use serde::{Serialize, Serializer};
 
 use super::value::Value;
+use crate::names::{Names, Subject};
+
+/// Separates the IDs in a field from each other and from the surrounding text.
+const WORD_BOUNDARIES: [char; 5] = [' ', ',', '\n', '(', ')'];
 
 /// Builds a [`Record`] from lines of the form `KEY: VALUE => OPTIONS;`.
 ///
@@ -75,6 +79,72 @@ impl Record {
         })
     }
 
+    /// Returns the first column, which identifies the item.
+    pub fn id(&self) -> String {
+        let first = self.columns(false).next();
+        first.map(|(_, id)| id).unwrap_or_default()
+    }
+
+    /// Returns true if a field marked with [`Field::lookup_name`] has this value.
+    pub fn has_name(&self, name: &str) -> bool {
+        let is_match = |field: &Field| {
+            let value = field.value.as_ref();
+            field.is_lookup_name && value.is_ok_and(|value| value.to_text(",") == name)
+        };
+        !name.is_empty() && self.0.iter().any(is_match)
+    }
+
+    /// Adds the columns that the detail view lacks to it, labelled with their titles.
+    #[must_use]
+    pub fn with_all_labels(mut self) -> Self {
+        let labels = Vec::from_iter(self.0.iter().filter_map(|field| field.label.clone()));
+        for field in self.0.iter_mut().filter(|field| field.label.is_none()) {
+            let title = field.column.or(field.wide).map(str::to_lowercase);
+            field.label = title
+                .map(Cow::Owned)
+                .filter(|title| !labels.contains(title));
+        }
+        self
+    }
+
+    /// Returns the objects that the table refers to, or that any human-readable format does if `wide` is set.
+    pub fn subjects(&self, wide: bool) -> Vec<Subject> {
+        let mut subjects = Vec::new();
+        for field in self.0.iter().filter(|field| wide || field.column.is_some()) {
+            let Some(naming) = field.naming else { continue };
+            let text = field.to_text(" ");
+            let words = text.split(WORD_BOUNDARIES).filter(|word| !word.is_empty());
+            subjects.extend(words.filter_map(|word| match naming {
+                Naming::Entries => Some(Subject::Entry(word.to_owned())),
+                Naming::Ids | Naming::Parent => Subject::parse(word),
+            }));
+        }
+        subjects
+    }
+
+    /// Shows names in place of IDs, or next to them if `wide` is set. JSON and YAML are not affected.
+    #[must_use]
+    pub fn with_names(mut self, names: &Names, wide: bool) -> Self {
+        for field in &mut self.0 {
+            let Some(naming) = field.naming else { continue };
+            let rename = |text: String| -> String {
+                let parts = text.split_inclusive(WORD_BOUNDARIES).map(|part| {
+                    let word = part.trim_end_matches(WORD_BOUNDARIES);
+                    let named = match naming {
+                        _ if wide => names.long(word),
+                        Naming::Parent => names.parent(word),
+                        Naming::Ids | Naming::Entries => names.short(word),
+                    };
+                    part.replacen(word, &named, 1)
+                });
+                parts.collect()
+            };
+            field.cell = Some(rename(field.to_cell()));
+            field.text = Some(rename(field.to_text("\n")));
+        }
+        self
+    }
+
     pub(super) fn has_short_ids(&self) -> bool {
         self.0.iter().any(|field| field.has_short_ids)
     }
@@ -107,6 +177,14 @@ enum Key {
     Flattened,
 }
 
+/// The kind of IDs in a field.
+#[derive(Debug, Clone, Copy)]
+enum Naming {
+    Ids,
+    Parent,
+    Entries,
+}
+
 /// A value, and where each format shows it.
 ///
 /// By default, humans see the items of a list separated by commas in a table and by newlines in the detail view, and
@@ -124,6 +202,8 @@ pub struct Field {
     cell: Option<String>,
     is_line_optional: bool,
     has_short_ids: bool,
+    is_lookup_name: bool,
+    naming: Option<Naming>,
 }
 
 impl Field {
@@ -142,6 +222,8 @@ impl Field {
             cell: None,
             is_line_optional: false,
             has_short_ids: false,
+            is_lookup_name: false,
+            naming: None,
         }
     }
 
@@ -215,6 +297,30 @@ impl Field {
     /// Declares that commands accept a suffix of this ID, so that terminals can shorten the IDs in its row.
     pub fn short_ids(mut self) -> Self {
         self.has_short_ids = true;
+        self
+    }
+
+    /// Declares that commands accept this value in place of the item's ID.
+    pub fn lookup_name(mut self) -> Self {
+        self.is_lookup_name = true;
+        self
+    }
+
+    /// Declares that the text refers to operators, API keys or agents. See [`Record::with_names`].
+    pub fn names(mut self) -> Self {
+        self.naming = Some(Naming::Ids);
+        self
+    }
+
+    /// Declares that the value is the parent ID of an entry.
+    pub fn parent_name(mut self) -> Self {
+        self.naming = Some(Naming::Parent);
+        self
+    }
+
+    /// Declares that the text is a list of entry IDs.
+    pub fn entry_names(mut self) -> Self {
+        self.naming = Some(Naming::Entries);
         self
     }
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use mintmark_cli_common::duration::format_duration;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
-use mintmark_identity::validity::{DurationText, longest_svid_ttl};
+use mintmark_identity::validity::longest_svid_ttl;
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_proto::spire::entry::ListEntriesRequest;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -86,8 +87,8 @@ pub fn ttl_finding(scanned: &ScannedEntries, settings: &Settings) -> Option<Find
         "entry {} for {} specifies a TTL of {}, but SVIDs are valid for at most {}",
         first.id,
         id.unwrap_or_default(),
-        DurationText(ttl_of(first)),
-        DurationText(longest),
+        format_duration(ttl_of(first)),
+        format_duration(longest),
     );
     match shortened.count() {
         0 => {}

@@ -1,6 +1,9 @@
 //! Prints audit events, either as one human-readable line or as the document that servers write to their log copies.
 
-use mintmark_cli_common::output::Output;
+use mintmark_cli_common::context::Context;
+use mintmark_cli_common::names::{ANONYMOUS_ACTOR, Names, RECORDED_ANONYMOUS_ACTOR, Subject};
+use mintmark_cli_common::output::{Output, OutputFormat};
+use mintmark_cli_common::{record, resource};
 use mintmark_client::failure::Failure;
 use mintmark_events::document::LeafDocument;
 use mintmark_identity::clock::Timestamp;
@@ -10,21 +13,89 @@ use mintmark_state::erased::LOST_LEAF_ACTION;
 /// Number of characters shown of a serial number or hash.
 const SHORT_HEX_CHARS: usize = 16;
 
+/// Prints an event without contacting a server.
 pub fn print_leaf(leaf: wire::Leaf, output: Output) -> Result<(), Failure> {
-    let line = line(&leaf);
+    print_line(leaf, &Names::default(), output)
+}
+
+/// Prints events with the names of the operators, API keys and agents in them.
+pub async fn print_leaves(
+    leaves: Vec<wire::Leaf>,
+    names: &mut Names,
+    context: &Context,
+) -> Result<(), Failure> {
+    let ids = leaves.iter().flat_map(|leaf| {
+        let agent = leaf.issuance.as_ref().map(|issuance| &issuance.agent);
+        [&leaf.actor, &leaf.subject].into_iter().chain(agent)
+    });
+    let subjects = Vec::from_iter(ids.filter_map(|id| Subject::parse(id)));
+    names.fetch(subjects, context).await;
+    leaves
+        .into_iter()
+        .try_for_each(|leaf| print_line(leaf, names, context.output))
+}
+
+fn print_line(leaf: wire::Leaf, names: &Names, output: Output) -> Result<(), Failure> {
+    let line = match output.format() {
+        OutputFormat::Wide => line(&leaf, &|id| names.long(id)),
+        _ => line(&leaf, &|id| names.short(id)),
+    };
     output.stream_item(&LeafDocument::from(leaf), &output.abbreviate_ids(&line))
 }
 
-fn line(leaf: &wire::Leaf) -> String {
-    let time = |millis| Timestamp::from_unix_millis(millis);
+/// Prints one event, with the values that it changed.
+pub async fn show_leaf(leaf: wire::Leaf, context: &Context) -> Result<(), Failure> {
+    let fields = leaf.change.iter().flat_map(|change| &change.fields);
+    let changes = fields.filter(|one| one.unchanged.is_empty()).map(|one| {
+        let [before, after] = [&one.before, &one.after].map(|values| match values.is_empty() {
+            true => "-".to_owned(),
+            false => values.join(" "),
+        });
+        format!("{}: {before} → {after}", one.field)
+    });
+    let record = record! {
+        _: LeafDocument::from(leaf.clone()) => flatten;
+        _: leaf.index => label("event");
+        _: Timestamp::from_unix_millis(leaf.time_ms) => label("time");
+        _: leaf.action => label("action");
+        _: leaf.decision => label("decision");
+        _: leaf.subject => label("subject"), names;
+        _: actor(&leaf) => label("actor"), names;
+        _: details(&leaf, &str::to_owned).trim_start() => optional_label("details"), names;
+        _: Vec::from_iter(changes) => optional_label("changes");
+    };
+    resource::print_one(record, context).await
+}
+
+fn actor(leaf: &wire::Leaf) -> &str {
+    match leaf.actor.as_str() {
+        RECORDED_ANONYMOUS_ACTOR => ANONYMOUS_ACTOR,
+        actor => actor,
+    }
+}
+
+/// Formats an event on one line. `name` formats the ID of an operator, an API key or an agent.
+fn line(leaf: &wire::Leaf, name: &dyn Fn(&str) -> String) -> String {
     let mut line = format!(
         "{:>6}  {}  {:<8}  {:<18}  {}",
         leaf.index,
-        time(leaf.time_ms),
+        Timestamp::from_unix_millis(leaf.time_ms),
         leaf.decision,
         leaf.action,
-        leaf.subject
+        name(&leaf.subject)
     );
+    line.push_str(&details(leaf, name));
+    // An accepted sign-in or attestation is what authenticates its caller, whom the subject names.
+    let is_own_actor = leaf.actor == RECORDED_ANONYMOUS_ACTOR && leaf.decision == "accepted";
+    if leaf.erased_sha256.is_empty() && !is_own_actor {
+        line.push_str(&format!("  by {}", name(actor(leaf))));
+    }
+    line
+}
+
+fn details(leaf: &wire::Leaf, name: &dyn Fn(&str) -> String) -> String {
+    let time = |millis| Timestamp::from_unix_millis(millis);
+    let mut line = String::new();
     if let Some(entry) = leaf.entry.as_ref().filter(|one| !one.spiffe_id.is_empty()) {
         line.push_str(&format!("  {}", entry.spiffe_id));
         line.push_str(&selectors(entry));
@@ -40,7 +111,7 @@ fn line(leaf: &wire::Leaf) -> String {
         line.push_str(&format!("  {what} until {}", time(issuance.not_after_ms)));
         let is_told = issuance.agent == leaf.subject || leaf.actor.ends_with(&issuance.agent);
         if !issuance.agent.is_empty() && !is_told {
-            line.push_str(&format!("  to {}", issuance.agent));
+            line.push_str(&format!("  to {}", name(&issuance.agent)));
         }
     }
     if let Some(shown) = leaf.attestation.as_ref().map(|one| &one.shown)
@@ -72,7 +143,6 @@ fn line(leaf: &wire::Leaf) -> String {
     if !leaf.reason.is_empty() {
         line.push_str(&format!("  ({})", leaf.reason));
     }
-    line.push_str(&format!("  by {}", leaf.actor));
     line
 }
 
@@ -104,6 +174,24 @@ fn selectors(entry: &wire::EntryChange) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn line(leaf: &wire::Leaf) -> String {
+        super::line(leaf, &str::to_owned)
+    }
+
+    #[test]
+    fn only_a_denied_caller_is_anonymous() {
+        let sign_in = |decision: &str| {
+            line(&wire::Leaf {
+                actor: "nobody".into(),
+                subject: "operator/1".into(),
+                decision: decision.into(),
+                ..Default::default()
+            })
+        };
+        assert!(sign_in("accepted").ends_with("operator/1"));
+        assert!(sign_in("denied").ends_with("operator/1  by anonymous"));
+    }
 
     #[test]
     fn a_line_says_what_when_and_by_whom() {

@@ -3,8 +3,10 @@
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::federation::warn_about_foreign_ids;
+use mintmark_cli_common::names::RECORDED_ANONYMOUS_ACTOR;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
@@ -15,9 +17,6 @@ use mintmark_verifier::holders::{HeldSvid, find_held_svids, is_named, may_be_inc
 use mintmark_verifier::server::Client;
 
 use super::search::note_full_scan;
-
-/// The actor recorded for unauthenticated callers.
-const ANONYMOUS_ACTOR: &str = "nobody";
 
 #[derive(Debug, Args)]
 pub struct WhoHeldArgs {
@@ -35,7 +34,7 @@ fn describe(svid: &HeldSvid) -> Record {
     let serial = hex::encode_upper(&svid.serial);
     record! {
         "kind": svid.kind => column("KIND");
-        "holder": svid.holder => column("HOLDER");
+        "holder": svid.holder => column("HOLDER"), names;
         _: serial => wide("SERIAL");
         "entry_id": svid.entry_id => wide("ENTRY");
         "serial": serial;
@@ -50,10 +49,11 @@ pub async fn run(client: Client, args: &WhoHeldArgs, context: &Context) -> Resul
     let at = args.at.map_or(now, |at| at.resolve(now));
     let (wanted, consistency) = (args.spiffe_id.to_string(), args.consistency.consistency);
     let held = find_held_svids(client.clone(), &wanted, at, consistency, note_full_scan).await?;
-    context
-        .output
-        .print_records(held.iter().map(describe), "SVIDs")?;
-    if held.iter().any(|one| one.holder == ANONYMOUS_ACTOR) {
+    resource::print_list(held.iter().map(describe).collect(), "SVIDs", context).await?;
+    if held
+        .iter()
+        .any(|one| one.holder == RECORDED_ANONYMOUS_ACTOR)
+    {
         print_note(
             "It was issued in exchange for a token, such as a CI job's, and not to the holder of an SVID. Run \
              `mintmark audit list --action token.exchange` to see whose token it was.",

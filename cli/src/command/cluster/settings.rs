@@ -4,7 +4,7 @@
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::duration::{Seconds, with_days};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::post_quantum::PostQuantumMode;
 use mintmark_cli_common::record;
@@ -203,7 +203,8 @@ pub fn config_lines(settings: &Settings) -> Vec<String> {
     let set = to_key_values(settings)
         .into_iter()
         .filter(|(_, value)| !value.is_empty());
-    set.map(|(key, value)| format!("{key} = {value}")).collect()
+    set.map(|(key, value)| format!("{key} = {}", readable(key, value)))
+        .collect()
 }
 
 /// Runs `mintmark cluster settings`.
@@ -240,7 +241,7 @@ pub async fn run(
     }
     let lines = to_key_values(&after).map(|(key, value)| {
         let was = changed.iter().find(|change| change.key == key);
-        (key, was.map_or(value, shown))
+        (key, readable(key, was.map_or(value, shown)))
     });
     let changes = changed.iter().map(|change| {
         record! { "key": change.key; "before": change.before; "after": change.after }
@@ -267,6 +268,13 @@ pub fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
         ));
     }
     warnings
+}
+
+fn readable(key: &str, value: String) -> String {
+    match key.starts_with("ttl.") {
+        true => with_days(&value),
+        false => value,
+    }
 }
 
 fn shown(change: &SettingChange) -> String {

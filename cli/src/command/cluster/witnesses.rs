@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::duration::{Seconds, format_duration};
 use mintmark_cli_common::record;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_optional_unix_millis;
-use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{WitnessMode, WitnessReport};
@@ -57,7 +56,7 @@ impl From<Mode> for WitnessMode {
 }
 
 fn duration(seconds: u64) -> String {
-    DurationText(Duration::from_secs(seconds)).to_string()
+    format_duration(Duration::from_secs(seconds))
 }
 
 fn cosigned(size: u64, at_ms: i64) -> String {

@@ -71,15 +71,6 @@ fn unlikely_token_selectors(entries: &[EntryDocument]) -> BTreeSet<String> {
     reasons.map(|why| format!("warning: {why}")).collect()
 }
 
-/// Returns true if two rows would be identical in a table without a parent column.
-pub fn has_indistinguishable_rows(entries: &[EntryDocument]) -> bool {
-    let mut seen = BTreeSet::new();
-    entries.iter().any(|entry| {
-        let selectors = entry.selectors.iter().map(ToString::to_string);
-        !seen.insert((&entry.spiffe_id, BTreeSet::from_iter(selectors)))
-    })
-}
-
 /// Returns a single warning for all entries that only SPIRE agents can serve, since an import may have thousands.
 fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     let mut foreigners = BTreeSet::new();
@@ -174,23 +165,6 @@ mod tests {
             "{warning}"
         );
         assert_eq!(of_spire(&entries[2..]), None);
-    }
-
-    #[test]
-    fn entries_that_differ_only_in_their_parent_look_alike() {
-        let entry = |spiffe_id: &str, parent_id: &str| EntryDocument {
-            spiffe_id: spiffe_id.to_owned(),
-            parent_id: parent_id.to_owned(),
-            ..EntryDocument::default()
-        };
-        assert!(has_indistinguishable_rows(&[
-            entry("web", "a"),
-            entry("web", "b")
-        ]));
-        assert!(!has_indistinguishable_rows(&[
-            entry("web", "a"),
-            entry("orders", "a")
-        ]));
     }
 
     #[test]

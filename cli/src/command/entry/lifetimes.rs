@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::duration::format_duration;
 use mintmark_client::notice::print_note;
-use mintmark_identity::validity::{DurationText, TtlPolicy};
+use mintmark_identity::validity::TtlPolicy;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_state::EXCHANGED_SVID_TTL_MAX;
@@ -30,7 +31,7 @@ pub async fn warn_about_shortened_ttls(entries: &[EntryDocument], context: &Cont
                 "warning: SVIDs for {} will be valid for at most {}, because they are issued in exchange for a \
                  token",
                 entry.spiffe_id,
-                DurationText(EXCHANGED_SVID_TTL_MAX)
+                format_duration(EXCHANGED_SVID_TTL_MAX)
             ));
         }
         for (kind, wish, given) in [
@@ -65,9 +66,9 @@ pub fn shortened_ttl_warning(
         format!(
             "will be valid for {}, not {}: the CA TTL is {}, and an SVID is limited to a sixth of that; to allow \
              longer TTLs, raise `ttl.ca` with `mintmark cluster settings`",
-            DurationText(granted_ttl),
-            DurationText(requested_ttl),
-            DurationText(policy.ca),
+            format_duration(granted_ttl),
+            format_duration(requested_ttl),
+            format_duration(policy.ca),
         )
     })
 }

@@ -1,13 +1,16 @@
-//! Warns when no agent can serve a new or planned entry.
+//! Resolves the short forms of a parent ID, and warns when no agent can serve a new or planned entry.
 //!
 //! The check is advisory, since an agent may attest, or an alias be registered, a moment later.
 
 use std::collections::BTreeMap;
 
 use mintmark_cli_common::agent_presence::fetch_agent_presence;
+use mintmark_cli_common::bundle::fetch_bundle;
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::names::AGENT_PREFIX;
 use mintmark_cli_common::spiffe_id::{closest_id, spiffe_id_from_wire};
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 use mintmark_proto::mintmark::cluster::v1::ExplainEntriesRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -16,6 +19,7 @@ use mintmark_proto::spire::agent::agent_client::AgentClient;
 use tonic::transport::Channel;
 
 use super::document::EntryDocument;
+use crate::command::agent::find_agent;
 
 /// Maximum number of parents to check. Even a file with thousands of entries has few.
 const PARENTS_MAX: usize = 20;
@@ -28,6 +32,27 @@ const AGENTS_MAX: i32 = 500;
 
 /// The agents that serve the entries under each parent that was checked.
 pub type AgentsByParent = BTreeMap<String, Vec<String>>;
+
+/// Expands `/PATH` and `agent:NAME` to a SPIFFE ID. Other input is returned as it is, without contacting a server.
+pub async fn resolve_parent(input: &str, context: &Context) -> Result<String, Failure> {
+    if !input.starts_with('/') && !input.starts_with(AGENT_PREFIX) {
+        return Ok(input.to_owned());
+    }
+    let channel = context.args.connect_server(&context.host).await?;
+    let agent = match input.strip_prefix(AGENT_PREFIX) {
+        Some(name) => name.to_owned(),
+        None => {
+            let trust_domain = fetch_bundle(channel.clone()).await?.trust_domain;
+            let id = format!("spiffe://{trust_domain}{input}");
+            // A terminal abbreviates the ID of an agent that has no name.
+            if !id.contains('…') {
+                return Ok(id);
+            }
+            id
+        }
+    };
+    Ok(spiffe_id_from_wire(&find_agent(&channel, &agent).await?))
+}
 
 /// Asks which agents serve these existing entries.
 pub async fn fetch_agents(entries: &[EntryDocument], context: &Context) -> AgentsByParent {

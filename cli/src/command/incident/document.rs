@@ -37,7 +37,7 @@ pub fn describe(incident: &Incident, now: Timestamp) -> Record {
         "opened_at": format_unix_millis(incident.opened_at_ms);
         "closed_at": format_optional_unix_millis(incident.closed_at_ms) => optional;
         "duties": duties => label("duties"), text(duty_lines.join("\n"));
-        "notes": notes => label("notes"), text(note_lines.join("\n"));
+        "notes": notes => label("notes"), text(note_lines.join("\n")), names;
         _: next => column("NEXT DEADLINE");
         _: incident.text => column("TEXT");
     }

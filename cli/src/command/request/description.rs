@@ -27,12 +27,13 @@ pub fn describe(request: &ActionRequest) -> Record {
         "id": request.id => column("ID"), label("request");
         "state": state => column("STATE"), label("state");
         "action": action => column("ACTION"), label("action"), cell(headline(&action));
-        "requester": request.requester => wide("ASKED BY"), label("asked by");
+        "requester": request.requester => label("asked by"), names;
         "reason": request.reason => omit_empty, wide("REASON"), optional_label("reason");
         "opened_at": format_unix_millis(request.opened_at_ms) => label("opened");
-        _: lines => column("APPROVALS"), label("approvals"), cell(format!("{given}/{needed}"));
+        _: lines => column("APPROVALS"), label("approvals"), cell(format!("{given}/{needed}")), names;
         // For an emergency action, the table shows the confirmation deadline.
         "expires_at": expires_at => column("EXPIRES"), cell(confirm_by.as_ref().unwrap_or(&expires_at));
+        _: request.requester => column("ASKED BY"), names;
         "approvals": approvals;
         "approvals_needed": needed;
         "due_at": due_at => optional;
@@ -40,7 +41,7 @@ pub fn describe(request: &ActionRequest) -> Record {
         _: is_open.then_some(&expires_at) => optional_label("expires");
         _: due_at.filter(|_| is_open).map(|due| format!("at {due}, unless denied")) => optional_label("done by itself");
         _: confirm_by.map(|end| format!("by {end}")) => optional_label("to be confirmed");
-        "ended_by": request.ended_by => omit_empty, optional_label("denied by");
+        "ended_by": request.ended_by => omit_empty, optional_label("denied by"), names;
         "emergency": request.emergency;
     }
 }
@@ -138,7 +139,7 @@ mod tests {
         let ends = |request: &ActionRequest| {
             describe(request)
                 .columns(false)
-                .last()
+                .find(|(title, _)| *title == "EXPIRES")
                 .map(|(_, cell)| cell)
         };
         assert_eq!(

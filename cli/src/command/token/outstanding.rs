@@ -1,4 +1,4 @@
-//! `mintmark token list` and `mintmark token delete`.
+//! `mintmark token list`, `show` and `mintmark token delete`.
 //!
 //! A token's ID is its SHA-256, as in the audit log. A token that is given on the command line is hashed here, so it is
 //! neither sent to the server nor repeated in a message.
@@ -7,6 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::join_token::token_id;
 use mintmark_cli_common::output::{Record, print_error};
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
@@ -38,7 +39,7 @@ fn describe(token: &wire::JoinTokenInfo, state: &str) -> Record {
         "state": state => column("STATE");
         "spiffe_id": token.node_alias => omit_empty, column("NODE ALIAS"), or("-");
         _: created => wide("CREATED");
-        "created_by": token.created_by => omit_empty, wide("CREATED BY"), or("-");
+        "created_by": token.created_by => omit_empty, wide("CREATED BY"), or("-"), names;
         "created_at": created.unix_secs();
         "expires_at": expires.unix_secs() => column("EXPIRES"), text(expires.to_string());
     }
@@ -64,13 +65,23 @@ async fn fetch_tokens(channel: Channel) -> Result<Vec<wire::JoinTokenInfo>, Fail
 pub async fn list(channel: Channel, context: &Context) -> Result<(), Failure> {
     let mut tokens = fetch_tokens(channel).await?;
     tokens.sort_by_key(|token| token.expires_at_ms / 1_000);
+    resource::print_list(describe_all(&tokens), "join tokens", context).await
+}
+
+fn describe_all(tokens: &[wire::JoinTokenInfo]) -> Vec<Record> {
     let records = tokens
         .iter()
         .map(|token| describe(token, if token.used { "used" } else { "unused" }));
-    context.output.print_records(records, "join tokens")
+    records.collect()
 }
 
-/// Returns the hash that `input` stands for: that of a whole or partial ID, or else of `input` as a token.
+pub async fn show(channel: Channel, input: &str, context: &Context) -> Result<(), Failure> {
+    let tokens = fetch_tokens(channel).await?;
+    let id = join_token_leaf_subject(&resolve(input, &tokens)?);
+    resource::show(describe_all(&tokens), &id, "token", context).await
+}
+
+/// Returns the hash that `input` stands for: that of a whole or partial ID or a node alias, or else of `input` as a token.
 fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failure> {
     let digits = input.strip_prefix(ID_PREFIX).unwrap_or(input);
     let as_token = token_id(input);
@@ -82,7 +93,12 @@ fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failur
     };
     let candidates: Vec<&str> = match ids.clone().any(|id| id == as_token) {
         true => vec![&as_token],
-        false => ids.filter(is_meant).collect(),
+        false => {
+            let meant = ids.zip(known).filter(|(id, token)| {
+                is_meant(id) || !input.is_empty() && token.node_alias == input
+            });
+            meant.map(|(id, _)| id).collect()
+        }
     };
     let id = resolve_unique_id(input, &candidates)?;
     let hash = id.strip_prefix(ID_PREFIX).map(hex::decode);

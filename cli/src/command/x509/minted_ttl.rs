@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
-use mintmark_cli_common::duration::Seconds;
+use mintmark_cli_common::duration::{Seconds, format_duration};
 use mintmark_client::notice::print_note;
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::validity::{DurationText, longest_svid_ttl};
+use mintmark_identity::validity::longest_svid_ttl;
 
 use crate::command::entry::lifetimes;
 
@@ -35,7 +35,7 @@ pub async fn warn_if_shortened(
         true => Some(format!(
             "expires at {expires_at}, before the requested {}: it cannot outlive the active authority, or exceed a \
              sixth of `ttl.ca`; see `mintmark authority list`",
-            DurationText(requested)
+            format_duration(requested)
         )),
         false => {
             policy.and_then(|policy| lifetimes::shortened_ttl_warning(&policy, requested, allowed))

@@ -110,7 +110,7 @@ fn manual_name(field: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use crate::command::entry::document::parse_entries;
+    use crate::entries::document::parse_entries;
 
     #[test]
     fn names_of_other_tools_and_guesses_lead_to_the_right_field() {

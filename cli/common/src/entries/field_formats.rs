@@ -7,7 +7,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use mintmark_cli_common::time_format::{SECONDS_MAX, parse_unix_time};
+use crate::time_format::{SECONDS_MAX, parse_unix_time};
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::DurationText;
 use serde::de::{Deserializer, Error as _};

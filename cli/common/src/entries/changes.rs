@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_cli_common::join_token::is_join_token_alias;
+use crate::join_token::is_join_token_alias;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;

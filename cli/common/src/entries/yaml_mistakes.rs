@@ -82,7 +82,7 @@ pub fn find_yaml_mistake(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::entry::document::EntryDocument;
+    use crate::entries::document::EntryDocument;
 
     #[test]
     fn a_slip_is_told_with_its_line() {

@@ -1,7 +1,7 @@
 use std::path::Path;
 
 use super::*;
-use crate::command::entry::document::SelectorDocument;
+use crate::entries::document::SelectorDocument;
 
 const NOW: Timestamp = Timestamp::from_unix_secs(1_795_518_000);
 

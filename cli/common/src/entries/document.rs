@@ -8,13 +8,13 @@ mod selector_document;
 
 use std::time::Duration;
 
-use mintmark_cli_common::output::Record;
-use mintmark_cli_common::record;
-use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
+use crate::duration::format_duration;
+use crate::output::Record;
+use crate::record;
+use crate::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_identity::validity::DurationText;
 use mintmark_proto::spire::types;
 use serde::{Deserialize, Serialize};
 
@@ -202,8 +202,9 @@ impl EntryDocument {
             _: self => flatten;
             _: self.id => column("ID"), label("id"), short_ids;
             _: self.spiffe_id => column("SPIFFE ID"), label("spiffe id");
-            _: self.parent_id => wide("PARENT"), label("parent id");
+            _: self.parent_id => label("parent id"), parent_name;
             _: self.selector_texts() => column("SELECTORS"), label("selectors");
+            _: self.parent_id => column("PARENT"), parent_name;
             // Users wonder why a new entry does not start at revision 1.
             _: format!("{}, increases with each change", self.revision) => label("revision");
             _: ttl(self.x509_svid_ttl) => wide("X509 TTL"), label("x509 ttl");
@@ -233,7 +234,7 @@ fn ttl(seconds: u32) -> String {
     if seconds == 0 {
         "default".to_owned()
     } else {
-        DurationText(Duration::from_secs(seconds.into())).to_string()
+        format_duration(Duration::from_secs(seconds.into()))
     }
 }
 

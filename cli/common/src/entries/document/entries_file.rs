@@ -11,8 +11,8 @@ use serde::de::{
 };
 
 use super::EntryDocument;
-use crate::command::entry::syntax_errors;
-use crate::command::entry::yaml_mistakes::find_yaml_mistake;
+use crate::entries::syntax_errors;
+use crate::entries::yaml_mistakes::find_yaml_mistake;
 
 /// The entries in a file, or in one of its documents.
 struct Entries(Vec<EntryDocument>);

@@ -1,0 +1,247 @@
+//! Tables show names and durations as users know them, commands accept those names, and resources can be shown and
+//! updated. The steps share one cluster.
+
+use std::process::Output;
+
+use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::remote_user::RemoteUser;
+use mintmark_runtime::host::Host;
+use mintmark_runtime::testing::{CLIENT_ID, FakeIdentityProvider};
+use serde_json::{Value, json};
+
+use super::approving::person;
+use super::{code, complaint, refused};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn run(dev: &DevCluster, line: &str) -> Value {
+    dev.json(&words(line))
+}
+
+/// Asserts that a command succeeded and printed all of `parts`, and returns its output.
+#[track_caller]
+fn shows(output: Output, parts: &[&str]) -> String {
+    assert_eq!(code(&output), 0, "{}", complaint(&output));
+    let text = String::from_utf8(output.stdout).unwrap();
+    for part in parts {
+        assert!(text.contains(part), "{part} is missing from:\n{text}");
+    }
+    text
+}
+
+#[track_caller]
+fn prints(dev: &DevCluster, line: &str, parts: &[&str]) -> String {
+    shows(dev.run(&words(line)), parts)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_are_shown_and_accepted_and_resources_can_be_shown_and_updated() {
+    let provider = FakeIdentityProvider::start(&Host::os(), "127.0.0.1:0").await;
+    let dev = DevCluster::start(&["--trust-domain", "example.test"]);
+    run(&dev, "cluster finish-upgrade");
+    agents_and_parents_have_names(&dev);
+    durations_keep_their_days(&dev);
+    show_prints_one_item_of_the_list(&dev);
+    update_keeps_unspecified_fields(&dev);
+
+    run(&dev, "governance enable --who oidc:group:admins");
+    run(
+        &dev,
+        "grant create --who oidc:group:lab --role developer --scope /lab",
+    );
+    let oidc = format!(
+        "--oidc-issuer {} --oidc-client-id {CLIENT_ID}",
+        provider.issuer
+    );
+    run(&dev, &format!("cluster settings {oidc}"));
+    let grace = person(&dev, &provider, "grace", "admins");
+    let lin = person(&dev, &provider, "lin", "lab");
+    keys_are_known_by_their_labels(&dev);
+    contexts_and_delegations_can_be_updated(&dev, &grace);
+    operators_have_names(&dev, &grace, &lin);
+}
+
+fn agents_and_parents_have_names(dev: &DevCluster) {
+    let agent = run(dev, "agent list")[0]["id"].clone();
+    let agent = agent.as_str().unwrap();
+    for (parent, id) in [
+        ("agent:node/dev", agent),
+        ("/node/dev", "spiffe://example.test/node/dev"),
+    ] {
+        let entry = "--spiffe-id spiffe://example.test/lab/web --selector unix:uid:7";
+        let created = run(dev, &format!("entry create --parent-id {parent} {entry}"));
+        assert_eq!(created["parent_id"], id);
+        let list = format!("entry list --parent-id {parent} --selector unix:uid:7");
+        let table = prints(dev, &list, &["PARENT", &format!("  {parent}\n")]);
+        assert_eq!(table.lines().count(), 2, "{table}");
+    }
+    prints(dev, "entry list -o wide", &[&format!("{agent} (node/dev)")]);
+    let workload = dev.endpoints().workload_spiffe_id;
+    prints(
+        dev,
+        &format!("audit who-held {workload}"),
+        &["  node/dev  "],
+    );
+    let issued = "audit list --action x509.issue --agent node/dev --latest 1";
+    assert!(!prints(dev, issued, &[" node/dev"]).contains(agent));
+    prints(dev, &format!("{issued} -o json"), &[agent]);
+}
+
+fn durations_keep_their_days(dev: &DevCluster) {
+    prints(dev, "cluster settings --ca-ttl 90d", &["90d (was "]);
+    prints(dev, "cluster status", &["ttl.ca = 90d"]);
+    let (spiffe_id, entry) = dev.register("db", &["--x509-svid-ttl", "7d"]);
+    prints(dev, &format!("entry show {entry}"), &["  7d\n"]);
+    let file = dev.directory().join("password");
+    std::fs::write(&file, "example").unwrap();
+    let create = format!(
+        "secret create db --rotate-every 90d --file {}",
+        file.display()
+    );
+    prints(dev, &create, &["  90d\n"]);
+    let allowed = run(dev, &format!("secret allow db {spiffe_id}"));
+    assert_eq!(allowed["entry_ids"], json!([entry]));
+    prints(dev, "secret show db", &[&format!("{entry} ({spiffe_id})")]);
+}
+
+fn show_prints_one_item_of_the_list(dev: &DevCluster) {
+    let alias = "spiffe://example.test/node/new";
+    let token = run(dev, &format!("token create --spiffe-id {alias}"));
+    assert_eq!(run(dev, &format!("token show {alias}"))["id"], token["id"]);
+    let shown = prints(
+        dev,
+        &format!("token show {alias}"),
+        &["node alias", "unused"],
+    );
+    assert!(!shown.contains(token["token"].as_str().unwrap()));
+    run(dev, &format!("token delete {alias}"));
+    refused(dev, &["token", "show", alias], 3, "MM-3955");
+
+    let authority = run(dev, "authority list")[0]["id"].clone();
+    let start = authority.as_str().unwrap().get(..12).unwrap();
+    assert_eq!(
+        run(dev, &format!("authority show {start}"))["id"],
+        authority
+    );
+
+    let event = run(dev, "audit list --action entry.create --latest 1");
+    let show = format!("audit show {}", event["index"]);
+    assert_eq!(run(dev, &show), event);
+    prints(dev, &show, &["entry.create", "spiffe://example.test/db"]);
+    refused(dev, &["audit", "show", "999999"], 3, "MM-3955");
+}
+
+fn update_keeps_unspecified_fields(dev: &DevCluster) {
+    run(
+        dev,
+        "issuer create ci --platform other --url https://ci.test --owner-claim project",
+    );
+    run(dev, "issuer update ci --audience deployments");
+    let issuer = run(dev, "issuer show ci");
+    assert_eq!(issuer["audience"], "deployments");
+    assert_eq!(issuer["url"], "https://ci.test");
+    assert!(issuer["owner_selectors"].to_string().contains("project"));
+    refused(dev, &["issuer", "update", "github"], 3, "MM-3955");
+
+    run(
+        dev,
+        "kubernetes create east --namespace agents --dns-suffix east.test",
+    );
+    let cluster = run(dev, "kubernetes update east --scope /shop");
+    assert_eq!(cluster["identities"], json!(["/shop"]));
+    assert_eq!(cluster["dns_suffixes"], json!(["east.test"]));
+    assert_eq!(cluster["namespace"], "agents");
+    refused(dev, &["kubernetes", "update", "west"], 3, "MM-3851");
+
+    let bundle = dev.endpoints().bundle;
+    let partner = format!("partner.test --bundle {}", bundle.display());
+    let update = format!("federation update {partner}");
+    refused(dev, &words(&update), 3, "partner.test");
+    run(dev, &format!("federation create {partner}"));
+    assert_eq!(run(dev, &update)["trust_domain"], "partner.test");
+}
+
+fn keys_are_known_by_their_labels(dev: &DevCluster) {
+    let key = run(dev, "key create deployments --ttl 30d");
+    let selector = key["selector"].as_str().unwrap();
+    assert_eq!(run(dev, "key show deployments")["id"], key["id"]);
+    let create = format!("grant create --who {selector} --role auditor --review-by 90d");
+    let grant = run(dev, &create);
+    prints(dev, "grant list", &[&format!("{selector} (deployments)")]);
+    let id = grant["id"].as_str().unwrap();
+    let mut updated = run(dev, &format!("grant update {id} --expires-at 8h"));
+    assert!(updated.as_object_mut().unwrap().remove("until").is_some());
+    assert_eq!(updated, grant);
+
+    let twin = run(dev, "key create deployments --ttl 30d");
+    refused(dev, &["key", "delete", "deployments"], 2, "MM-3210");
+    run(dev, &format!("key delete {}", twin["id"].as_str().unwrap()));
+    assert_eq!(run(dev, "key delete deployments")["revoked"], key["id"]);
+}
+
+fn contexts_and_delegations_can_be_updated(dev: &DevCluster, grace: &RemoteUser) {
+    let before = grace.json(&words("context show prod"));
+    let api = &dev.endpoints().servers[0].api;
+    assert_eq!(grace.json(&words("context update prod")), before);
+    let moved = grace.json(&["context", "update", "prod", "--server", api]);
+    assert_eq!(
+        (&moved["servers"], &moved["pin"]),
+        (&json!([api]), &before["pin"])
+    );
+
+    let delegation =
+        |verb: &str, flags: &str| format!("delegation {verb} spiffe://example.test/db{flags}");
+    let send = |verb, flags| grace.json(&words(&delegation(verb, flags)));
+    let created = send("create", " --audience mail --expires-at 1h");
+    let updated = send("update", " --expires-at 2h");
+    assert!(updated["until"].as_str() > created["until"].as_str());
+    assert_eq!(updated["entry_ids"], created["entry_ids"]);
+    assert_eq!(send("show", "")["until"], updated["until"]);
+    send("create", " --audience chat");
+    grace.run_refused(&words(&delegation("show", "")), 2, &["MM-3210", "chat"]);
+    assert_eq!(send("show", " --audience mail")["until"], updated["until"]);
+}
+
+fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) {
+    let id = run(dev, "operator show grace")["id"].clone();
+    let id = id.as_str().unwrap();
+    let entry =
+        "--parent-id /node/dev --spiffe-id spiffe://example.test/lab/job --selector unix:uid:8";
+    grace.json(&words(&format!("entry create {entry}")));
+    let by_grace = "audit list --actor grace --action entry.create";
+    assert!(!prints(dev, by_grace, &["by grace\n"]).contains(id));
+    prints(
+        dev,
+        &format!("{by_grace} -o wide"),
+        &[&format!("{id} (grace)")],
+    );
+    let sign_ins = prints(dev, "audit list --action operator.*", &[" grace", " lin"]);
+    assert!(!sign_ins.contains("nobody"), "{sign_ins}");
+
+    // A developer may not read names, and must not be recorded as having tried.
+    let seen = shows(lin.run(&words("audit list --action entry.create")), &[id]);
+    assert!(!seen.contains("grace"), "{seen}");
+    assert!(!prints(dev, "audit list --denied", &[]).contains("ListNames"));
+
+    run(dev, "governance approvals --require 1");
+    let mut waiting = lin.command(&words("request elevate --role auditor"));
+    let mut waiting = waiting.stderr(std::process::Stdio::null()).spawn().unwrap();
+    let request =
+        chaos_tests::real_processes::wait::wait_until("a request", super::PATIENCE, || {
+            run(dev, "request list")[0]["id"]
+                .as_str()
+                .map(str::to_owned)
+        });
+    prints(dev, "request list", &["ASKED BY", "  lin\n"]);
+    shows(
+        grace.run(&["request", "deny", &request]),
+        &["(lin)", "(grace)"],
+    );
+    assert!(!waiting.wait().unwrap().success());
+
+    assert_eq!(run(dev, "operator suspend lin")["state"], "suspended");
+    refused(dev, &["operator", "suspend", "linn"], 3, "MM-3955");
+    refused(dev, &["authenticator", "show", "laptop"], 3, "MM-3955");
+}
