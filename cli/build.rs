@@ -1,6 +1,7 @@
-//! Packs the program's relocations where the C library supports it (`DT_RELR`).
+//! Enables packed relocations (`DT_RELR`) if the C library supports them.
 //!
-//! The loader reads the whole table at each start. Unpacked, it adds 2 to 4 MiB to every process.
+//! The loader reads the entire relocation table on every start. Without packing, the table adds 2 to 4 MiB to each
+//! process.
 
 #![expect(
     clippy::disallowed_methods,
@@ -9,12 +10,12 @@
 
 use std::{env::var, process::Command};
 
-/// The first version of glibc whose loader applies packed relocations.
+/// The earliest glibc version that supports packed relocations.
 const GLIBC_MIN: (u32, u32) = (2, 36);
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    // The C library of another target is unknown here.
+    // The target's C library cannot be determined when cross-compiling.
     let is_native = var("HOST") == var("TARGET");
     if is_native && glibc_version().is_some_and(|version| version >= GLIBC_MIN) {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");

@@ -1,8 +1,8 @@
 //! The server's lifecycle.
 //!
-//! Startup checks directories, addresses, keys and then the log before it changes anything. The returned
-//! [`RunningServer`] owns everything that runs. Dropping it does not stop the server; [`RunningServer::shutdown`] stops
-//! callers, jobs and consensus.
+//! Before making any changes, startup checks the directories, addresses, keys and finally the log. The returned
+//! [`RunningServer`] owns all running components. Dropping it does not stop the server; call
+//! [`RunningServer::shutdown`] to stop request handling, jobs and consensus.
 
 pub(crate) mod approval_gate;
 mod assemble;
@@ -88,11 +88,11 @@ pub struct RunningServer {
 }
 
 impl Server {
-    /// Starts a server, which creates a cluster, joins one, or continues as a member. Returns once it is listening,
-    /// which may be before it is ready.
+    /// Starts a server, which creates a cluster, joins one, or resumes as an existing member. Returns once the server
+    /// is listening, which may be before it is ready.
     ///
     /// # Errors
-    /// Returns the startup failure, in which case nothing is left running.
+    /// Returns an error if startup fails, in which case nothing is left running.
     pub async fn start(host: Host, config: Config) -> Result<RunningServer, StartError> {
         let tasks = Tasks::new();
         match Box::pin(start(host, config, tasks.clone())).await {
@@ -135,7 +135,7 @@ async fn start(host: Host, config: Config, tasks: Tasks) -> Result<RunningServer
     }
 }
 
-/// Returns how a new server joins a cluster, or `None` if it creates one.
+/// Determines how a new server joins a cluster. Returns `None` if the server should create a new cluster.
 async fn choose_join(host: &Host, config: &Config) -> Result<Option<JoinConfig>, StartError> {
     let is_missing = |join: &JoinConfig| match &join.token {
         JoinSecret::File(path) => !host.disk.exists(path).unwrap_or(true),
@@ -208,14 +208,14 @@ impl RunningServer {
         &self.rotation
     }
 
-    /// Returns the tasks of connections and streams. A panic in one of them stops the server.
+    /// Returns the tasks that serve connections and streams. A panic in any of them stops the server.
     #[must_use]
     pub fn serving_tasks(&self) -> &Tasks {
         &self.serving
     }
 
-    /// Waits until the server can issue: it has a quorum, active authorities and its own SVID. A sealed server is never
-    /// ready.
+    /// Waits until the server can issue SVIDs, which requires a quorum, active authorities and its own SVID. A sealed
+    /// server never becomes ready.
     pub async fn wait_until_ready(&self) {
         self.readiness.wait_until_ready().await;
     }
@@ -246,11 +246,11 @@ impl RunningServer {
         }
     }
 
-    /// Shuts down gracefully: stops accepting calls, lets running ones finish within `grace`, stops the jobs, and
-    /// flushes consensus to disk.
+    /// Shuts down gracefully: stops accepting calls, waits up to `grace` for in-flight calls to finish, stops the jobs,
+    /// and flushes consensus state to disk.
     pub async fn shutdown(self, grace: Duration) {
         self.drain.start(grace);
-        // Streams would outlive any grace period. Their agents fail over.
+        // Cancel streams now, since they would outlive any grace period. The agents fail over to other servers.
         self.serving.cancellation_token().cancel();
         if !self.drain.wait_until_finished().await {
             tracing::warn!("some requests were interrupted");

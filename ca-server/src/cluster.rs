@@ -1,8 +1,9 @@
 //! Cluster-wide administration: admitting and removing servers, reconciling the Raft membership, and changing the
 //! format and settings.
 //!
-//! A server joins with a token that admits one key, and bootstraps trust from a statement signed by the trust-domain
-//! key that its operator pinned. The replicated state defines the set of servers, and the Raft membership follows it.
+//! A server joins with a token that admits a single key. It bootstraps trust from a statement signed by the
+//! trust-domain key, which the operator has pinned. The replicated state defines the set of servers, and the Raft
+//! membership is reconciled to match.
 
 pub mod admission;
 pub mod commit_probe;

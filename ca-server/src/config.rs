@@ -1,7 +1,7 @@
 //! The schema of the server's configuration file, in TOML or YAML. Unknown keys are errors.
 //!
-//! Values are unvalidated and have no defaults applied until [`RawConfig::check`] turns them into a [`Config`] or a
-//! list of all errors.
+//! Values are not validated and defaults are not applied until [`RawConfig::check`] is called, which returns either a
+//! [`Config`] or a list of all errors.
 
 pub mod checked;
 mod faults;
@@ -51,7 +51,7 @@ pub fn load(disk: &dyn Disk, path: &Path, environment: EnvLookup<'_>) -> Result<
     Ok(raw.check(environment)?)
 }
 
-/// Checks the content of a configuration file that was read already.
+/// Parses and validates the content of a configuration file that has already been read.
 ///
 /// # Errors
 /// As [`load`].
@@ -114,7 +114,7 @@ pub struct RawConfig {
 pub struct RawListen {
     /// Server API, `host:port`; default `0.0.0.0:8081`.
     pub api: Option<String>,
-    /// How agents and other servers reach the API; default: `api`.
+    /// Address at which agents and other servers reach the API; default: `api`.
     pub advertise_api: Option<String>,
     /// Raft, `host:port`; default `0.0.0.0:8082`.
     pub peer: Option<String>,
@@ -144,7 +144,7 @@ pub struct RawKek {
     pub passphrase_file: Option<PathBuf>,
     /// Name of a systemd credential that holds a passphrase.
     pub passphrase_credential: Option<String>,
-    /// Keys that each wrap one copy of the KEK, by name.
+    /// Named keys, each of which wraps a copy of the KEK.
     pub services: BTreeMap<String, KeyConfig>,
 }
 
@@ -191,7 +191,7 @@ pub struct RawJoin {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSignIn {
-    /// Scopes requested from the identity provider; default: the needed ones that it supports.
+    /// Scopes requested from the identity provider; default: the required scopes that the provider supports.
     pub scopes: Option<Vec<String>>,
     /// Local port for the browser redirect; default: any free port.
     pub callback_port: Option<u16>,
@@ -205,7 +205,7 @@ pub struct RawRaft {
     pub snapshot_entries: Option<u64>,
     /// Interval between the leader's heartbeats; default 100ms.
     pub heartbeat_interval: Option<String>,
-    /// Time without a heartbeat before an election, to which measured latency is added; default 600ms.
+    /// How long to wait without a heartbeat before starting an election, plus measured latency; default 600ms.
     pub election_timeout: Option<String>,
     /// How long a log write may take before the leader is replaced; default 3s.
     pub disk_stall_timeout: Option<String>,

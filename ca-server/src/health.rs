@@ -1,6 +1,6 @@
 //! This server's health report, shared with its peers so that `mintmark doctor` can see it from any server.
 //!
-//! It is updated every two seconds, and no decision depends on it.
+//! The report is updated every two seconds and is purely informational.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -67,7 +67,8 @@ impl HealthReporter {
             };
             health.troubles.extend(limits.check(&self.metrics));
             let health = with_current_figures(&self.consensus, health);
-            // Every start and every election is stale for a moment, and other servers would show that for seconds.
+            // The state is briefly stale after every start and election. Require two consecutive stale readings, or
+            // other servers would display that status for several seconds.
             let stale = std::mem::replace(&mut was_stale, health.stale) && health.stale;
             let health = Health { stale, ..health };
             self.consensus.member_health().set_own_health(health);
@@ -125,7 +126,7 @@ pub fn audit_disk_full_at(consensus: &Consensus, now: Timestamp) -> i64 {
     left.map_or(0, |left| now.saturating_add(left).unix_secs())
 }
 
-/// Updates the figures that change from one moment to the next.
+/// Refreshes the rapidly changing values in the report.
 #[must_use]
 pub fn with_current_figures(consensus: &Consensus, health: Health) -> Health {
     let links = consensus.link_statistics();

@@ -1,4 +1,4 @@
-//! The CA server: its gRPC APIs, the checks that every request passes, and its start-up.
+//! The CA server, including its gRPC APIs, request checks and startup.
 //!
 //! - Keys are used only through the handles of `mintmark_signer`.
 //! - Identities come from the state, never from a request.

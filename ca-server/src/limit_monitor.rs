@@ -1,6 +1,6 @@
-//! Reports limits that were hit to the log and to `mintmark doctor`.
+//! Reports exceeded limits in the log and in `mintmark doctor`.
 //!
-//! It compares the counters of the metrics, so rejecting a request costs no more than an increment.
+//! The monitor polls existing metric counters, so rejecting a request only costs a counter increment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::config::limits;
 use crate::metrics::Metrics;
 use crate::request_limits::RequestLimit;
 
-/// How long a hit is reported, and the shortest time between two warnings about one limit.
+/// How long an exceeded limit continues to be reported, and the minimum interval between warnings about the same limit.
 const REPORT_PERIOD: Duration = Duration::from_secs(60);
 
-/// The setting behind each reason for which the API listener refuses a connection.
+/// Maps each of the API listener's connection rejection reasons to the corresponding setting.
 const CONNECTION_LIMITS: [(&str, &str); 5] = [
     ("listener", limits::CONNECTIONS),
     ("handshakes", limits::HANDSHAKES),
@@ -37,14 +37,14 @@ pub struct LimitMonitor(BTreeMap<(&'static str, &'static str), LimitHistory>);
 #[derive(Debug, Default)]
 struct LimitHistory {
     hits: u64,
-    /// Hits before the current episode, which ends after a [`REPORT_PERIOD`] without any.
+    /// Number of hits before the current episode. An episode ends after a [`REPORT_PERIOD`] with no hits.
     earlier_hits: u64,
     hit_at: Option<Instant>,
     logged_at: Option<Instant>,
 }
 
 impl LimitMonitor {
-    /// Logs new hits, and returns a trouble for each limit that was hit recently.
+    /// Logs new hits, and returns a health problem for each limit that was hit recently.
     pub fn check(&mut self, metrics: &Metrics) -> Vec<Trouble> {
         let connections = CONNECTION_LIMITS.map(|(reason, setting)| {
             let hits = metrics.api_listener.connections_refused(reason);

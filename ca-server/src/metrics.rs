@@ -1,7 +1,7 @@
 //! All of the server's metrics and their names.
 //!
-//! Names include the unit, and counters are exported with a `_total` suffix. No label contains a SPIFFE ID or any other
-//! value that a caller chooses.
+//! Metric names include the unit, and counters are exported with a `_total` suffix. Labels never contain SPIFFE IDs or
+//! other caller-controlled values.
 
 mod external_keys;
 mod links;
@@ -59,7 +59,7 @@ struct LimitLabels {
     limit: &'static str,
 }
 
-/// Labels of an authority's expiry: its kind and its state.
+/// Labels for the authority expiry metric: kind and state.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ExpiryLabels {
     authority: &'static str,
@@ -181,15 +181,15 @@ pub struct GaugeReadings {
     pub backed_up_at: i64,
     /// Deadlines of open incidents, in Unix seconds: incident, duty, deadline.
     pub incident_deadlines: Vec<(u64, &'static str, i64)>,
-    /// When the next grant lapses unless it is reviewed, in Unix seconds, or 0 if none does.
+    /// Time at which the next grant lapses unless reviewed, in Unix seconds, or 0 if there is no such grant.
     pub grant_review_due: i64,
-    /// When the next secret is due for rotation, in Unix seconds, or 0 if none has a period.
+    /// Time at which the next secret is due for rotation, in Unix seconds, or 0 if no secret has a rotation period.
     pub secret_rotation_due: i64,
     /// Whether issuance is on hold until an operator confirms a restore.
     pub is_issuance_held: bool,
     /// Unapproved critical actions that have not been confirmed yet.
     pub unconfirmed_emergencies: usize,
-    /// Time since a quorum of witnesses cosigned the audit log, or 0 if none is required.
+    /// Time since a quorum of witnesses cosigned the audit log, or 0 if no witness quorum is required.
     pub witness_quorum_age: Duration,
     /// Whether that is longer than the cluster allows.
     pub is_witness_quorum_late: bool,

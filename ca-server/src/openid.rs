@@ -1,8 +1,8 @@
-//! Serves the OpenID discovery document and JWKS (`mintmark_governance::openid`), with which external services verify
+//! Serves the OpenID discovery document and JWKS (`mintmark_governance::openid`), which external services use to verify
 //! JWT-SVIDs.
 //!
-//! They have a dedicated, unauthenticated listener that serves nothing else and responds from memory. The data is never
-//! staler than clients are allowed to cache it.
+//! Both documents are served from memory on a dedicated, unauthenticated listener. The data served is never older than
+//! the maximum cache age allowed for clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// Serves the documents until the server starts draining.
 ///
 /// # Errors
-/// If the TLS configuration cannot be built, which does not happen in practice.
+/// Fails if the TLS configuration cannot be built, which does not happen in practice.
 pub fn spawn_openid_listener(
     host: &Host,
     consensus: &Consensus,

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use mintmark_runtime::rate::Rate;
 
-/// Most SVIDs in one request; SPIRE's agents send no more.
+/// Maximum number of SVIDs per request. SPIRE agents do not exceed this.
 pub const SVID_BATCH_MAX: usize = 500;
-/// The limit on SVIDs of one kind for one agent: far above a node's peak demand, and far below a
-/// server's capacity. The sustained rate depends on the agent's entries ([`sustained_rate`]).
+/// Per-agent rate limit for each kind of SVID. It is well above a node's peak demand and well below a server's
+/// capacity. The sustained rate depends on the agent's entries ([`sustained_rate`]).
 const PER_AGENT_RATE: Rate = Rate {
     burst: 10_000,
     per_second: 2_000,
 };
-/// The shortest certificates live for a second, and are renewed before half of it is over.
+/// The shortest-lived certificates are valid for one second, and are renewed before the halfway point.
 const SUSTAINED_RATE_PER_ENTRY: u32 = 3;
 
-/// A limit on requests that has a setting in `[limits]`.
+/// A request limit that can be configured in `[limits]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestLimit {
     Attempts,
@@ -56,10 +56,10 @@ impl RequestLimit {
 pub struct RequestLimits {
     pub attempts_per_second: u32,
     pub statements_per_second: u32,
-    /// The base rate per agent, which each of its entries increases.
+    /// The base rate per agent. The effective rate increases with the number of the agent's entries.
     pub x509_svids_per_second: u32,
-    /// The rate for one entry on one agent. Also the base rate per agent, which each of its entries
-    /// increases.
+    /// The rate per entry on each agent. This is also the base rate per agent, which increases with the number of the
+    /// agent's entries.
     pub jwt_svids_per_second: u32,
     pub queries_per_second: u32,
     pub queue_wait: Duration,
@@ -89,13 +89,14 @@ const fn with_burst(per_second: u32, seconds: u32) -> Rate {
 }
 
 impl RequestLimits {
-    /// Failed attestations, and all joins, sign-ins and token exchanges, from one address.
+    /// Returns the per-address rate limit for failed attestations and for all joins, sign-ins and token exchanges.
     #[must_use]
     pub const fn attempts(&self) -> Rate {
         with_burst(self.attempts_per_second, 10)
     }
 
-    /// Signed statements for one address. The burst lets a whole fleet enrol from behind one NAT.
+    /// Returns the per-address rate limit for signed statements. The burst is large enough for a whole fleet to enrol
+    /// from behind one NAT.
     #[must_use]
     pub const fn statements(&self) -> Rate {
         with_burst(self.statements_per_second, 100)
@@ -114,7 +115,7 @@ impl RequestLimits {
     }
 }
 
-/// The highest rate of one agent whose configured rate is `base_rate`.
+/// Returns the peak rate for an agent whose configured rate is `base_rate`.
 #[must_use]
 pub fn per_agent_rate(base_rate: u32) -> Rate {
     Rate {
@@ -123,8 +124,8 @@ pub fn per_agent_rate(base_rate: u32) -> Rate {
     }
 }
 
-/// How many audit events an agent with this many entries may cause per second in the long run; `base_rate` if it has
-/// none.
+/// Returns the sustained number of audit events per second that an agent with this many entries may generate, or
+/// `base_rate` if it has no entries.
 #[must_use]
 pub fn sustained_rate(entry_count: usize, base_rate: u32) -> u32 {
     let entry_count = u32::try_from(entry_count).unwrap_or(u32::MAX);

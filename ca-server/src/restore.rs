@@ -1,7 +1,7 @@
 //! Restores a server's data directory from a backup, or from the data of the cluster's last remaining server.
 //!
-//! The new server is the only member of its cluster, in a new epoch. Its membership file is written last, so it starts
-//! only if everything else was written. The steps themselves are in `mintmark_backup::restore`.
+//! The restored server is the only member of its cluster and starts a new epoch. The membership file is written last,
+//! so the server can start only if everything else was written. The individual steps are in `mintmark_backup::restore`.
 
 pub mod source_cluster;
 
@@ -66,7 +66,7 @@ pub struct SurvivingServer {
 /// Reads the data of a stopped server, without changing its state or membership.
 ///
 /// # Errors
-/// If the directory has no cluster, or its data is unusable.
+/// Fails if the directory does not contain a cluster, or if its data is unusable.
 pub async fn inspect_survivor(
     host: &Host,
     config: &Config,
@@ -104,11 +104,11 @@ async fn read_survivor(
     Ok((files, survivor))
 }
 
-/// Makes this machine the first server of the cluster in a backup. `open_backup` returns the decrypted content from the
-/// start, and `lost_denials` lists the access that was removed after the backup.
+/// Restores a backup, making this machine the cluster's first server. `open_backup` returns the decrypted content from
+/// the beginning, and `lost_denials` lists the access revoked since the backup.
 ///
 /// # Errors
-/// If a step fails. No server starts from the data written so far.
+/// Fails if any step fails. A server cannot start from the partially written data.
 pub async fn restore_from_backup<R: Read>(
     host: &Host,
     config: &Config,
@@ -125,15 +125,15 @@ pub async fn restore_from_backup<R: Read>(
     let keys = DataKeys::InBackup(&head.data_keys);
     let epoch = begin_epoch(host, config, &files, state, keys, lost_denials, taken_epoch).await?;
     let (paths, leaves) = create_stores(host, &files, &epoch)?;
-    // This is the second pass over the file. The first one has verified all of it.
+    // This is the second pass over the file. The first pass verified its entire contents.
     let mut input = open_backup()?;
     let append = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
     content::read_backup(&mut input, Some(&pin), append).await?;
     Box::pin(finish(host, files, epoch, &paths, &leaves)).await
 }
 
-/// Makes a surviving server the only one of its cluster. `lost_denials` lists the access that was removed after its
-/// last command.
+/// Makes a surviving server the sole member of its cluster. `lost_denials` lists the access that was revoked after the
+/// server's last command.
 ///
 /// # Errors
 /// If a step fails. The server is then unchanged.
@@ -150,7 +150,7 @@ pub async fn restore_from_survivor(
     Box::pin(finish(host, files, epoch, &paths, &leaves)).await
 }
 
-/// A backup of the configured trust domain. Only [`check_trust_domain`] creates one.
+/// A backup that belongs to the configured trust domain. It can only be constructed by [`check_trust_domain`].
 #[derive(Debug)]
 pub struct RestorableBackup(VerifiedBackup);
 
@@ -161,7 +161,7 @@ impl RestorableBackup {
     }
 }
 
-/// Checks that a backup is of the configured trust domain.
+/// Checks that a backup belongs to the configured trust domain.
 ///
 /// # Errors
 /// [`RestoreError::TrustDomainMismatch`], which names both.
@@ -181,7 +181,7 @@ pub fn check_trust_domain(
 /// The source of the cluster's data keys.
 enum DataKeys<'a> {
     InBackup(&'a [DataKey]),
-    /// In the state, wrapped for the vault of the server with this node ID.
+    /// Stored in the state, wrapped for the vault of the server with this node ID.
     WrappedFor(u64),
 }
 

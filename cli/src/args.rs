@@ -44,11 +44,11 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Footer that points from a command's help to the global flags.
+/// Help footer that refers the user to the global flags.
 const GLOBAL_FLAGS: &str = "For global options such as --output, see `mintmark --help`.";
 
-/// Builds the command tree. Every command accepts the global flags, but only `mintmark --help` lists them, because
-/// elsewhere they would bury the command's own flags.
+/// Builds the command tree. Every command accepts the global flags, but they are listed only in `mintmark --help`, to
+/// avoid cluttering each command's help.
 pub fn command() -> clap::Command {
     let command = Cli::command();
     let global = command.get_arguments().filter(|one| one.is_global_set());
@@ -91,7 +91,7 @@ fn with_whole_paragraphs(help: &str) -> String {
 #[derive(Debug, Clone, Args)]
 pub struct GlobalArgs {
     /// Output format: table, wide (more columns), name (IDs only), json or yaml.
-    // Clap's own list of the values would switch the whole page to its long layout.
+    // Letting clap list the possible values would switch the whole help page to the long layout.
     #[arg(
         hide_possible_values = true,
         value_name = "FORMAT",
@@ -156,9 +156,9 @@ pub enum Command {
     /// Register workloads and manage their entries.
     #[command(subcommand)]
     Entry(command::entry::EntryCommand),
-    /// Make the cluster match YAML files.
+    /// Apply configuration from YAML files to the cluster.
     Apply(command::apply::ApplyArgs),
-    /// Show how the cluster differs from YAML files.
+    /// Show differences between YAML files and the cluster.
     Diff(command::apply::DiffArgs),
     /// Print the cluster's configuration as YAML.
     Dump(command::apply::dump::DumpArgs),

@@ -1,9 +1,10 @@
 //! The implementation of the `mintmark` binary.
 //!
-//! [`main`] turns an outcome into output and an exit code. Each command has a file in `command/` or in one of the
-//! crates below `cli/`. Without the feature `daemons`, the binary is a client only.
+//! [`main`] converts a command's result into output and an exit code. Each command is implemented in `command/` or in
+//! one of the crates under `cli/`. Without the `daemons` feature, only the client is built.
 //!
-//! It is a library so that Cargo can compile it in parallel with the server crates. A binary would wait for them.
+//! This crate is a library so that Cargo can compile it in parallel with the server crates. A binary crate would have
+//! to wait for them.
 
 #![allow(
     missing_docs,
@@ -42,8 +43,8 @@ const WRONG_USAGE: &str = "MM-3004";
 #[cfg(feature = "daemons")]
 const AGENT_WORKER_THREADS_MAX: usize = 2;
 
-/// Parses the command line. A directory flag overrides sockets from the environment, which may belong to another
-/// cluster. Any selection of a local cluster overrides a remote one that is set only in the environment.
+/// Parses the command line. Directory flags override socket variables, which may refer to another cluster. A selected
+/// local cluster overrides a remote cluster that is set only in the environment.
 fn parse() -> Result<Cli, clap::Error> {
     let mut command = with_lenient_variables(args::command());
     let line: Vec<_> = std::env::args_os().collect();
@@ -93,8 +94,8 @@ fn parse() -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Keeps inherited variables from failing a command that does not use them. An empty one counts as unset, and text that
-/// is not UTF-8 is rejected only where it is used.
+/// Prevents inherited variables from breaking commands that do not use them. Empty variables are treated as unset, and
+/// non-UTF-8 values are rejected only when they are used.
 #[expect(
     clippy::disallowed_methods,
     reason = "the command line reads its environment here"
@@ -123,7 +124,7 @@ fn requested_code_explanation() -> Option<String> {
     }
 }
 
-/// Runs the command that the process was started with.
+/// Runs the command specified on the command line.
 #[must_use]
 pub fn main() -> ExitCode {
     let is_plugin = kubectl::is_plugin(std::env::args_os().next().as_deref());
@@ -137,7 +138,7 @@ pub fn main() -> ExitCode {
     parse_and_execute(is_plugin)
 }
 
-/// An agent mostly waits. A worker for each core of a large node would only add stacks and heaps.
+/// The agent is mostly idle, so one worker thread per core would only waste stack and heap memory on large nodes.
 #[cfg(feature = "daemons")]
 fn agent_runtime() -> Builder {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -146,7 +147,7 @@ fn agent_runtime() -> Builder {
     runtime
 }
 
-// Inlined, its large stack frame would be touched by the agent too.
+// Inlining this function would make the agent touch its large stack frame too.
 #[inline(never)]
 fn parse_and_execute(is_plugin: bool) -> ExitCode {
     if let Some(text) = requested_code_explanation() {
@@ -173,7 +174,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
         print_styled_note(&wrong_usage(error));
         return ExitCode::from(Exit::Usage as u8);
     }
-    // Help and version are not errors; clap knows which stream and code they want.
+    // Help and version requests are not errors, so let clap choose the output stream and exit code.
     let _ = error.print();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8))
 }

@@ -1,4 +1,4 @@
-//! `mintmark`, the one binary people install.
+//! Entry point of `mintmark`, the only binary that users install.
 
 fn main() -> std::process::ExitCode {
     mintmark_cli::main()

@@ -1,7 +1,7 @@
-//! Placeholders for the commands that a build without the feature `daemons` lacks.
+//! Placeholders for the commands that are unavailable in builds without the `daemons` feature.
 //!
-//! They are hidden from the help and accept any arguments, so that a line copied from a guide gets an explanation
-//! instead of a usage error.
+//! The placeholders are hidden from the help and accept any arguments, so that a command copied from a guide prints an
+//! explanation instead of a usage error.
 
 use std::ffi::OsString;
 
@@ -16,7 +16,7 @@ pub struct DaemonCommand {
 }
 
 impl DaemonCommand {
-    /// Returns the error for the command with this name. The next step comes from the error index.
+    /// Returns the error for the named command. The suggested next step is taken from the error index.
     pub fn refuse(&self, name: &str) -> Failure {
         let message = format!("this build has no daemons, so it cannot run `mintmark {name}`");
         Failure::new("MM-3005", Exit::Usage, message)

@@ -21,7 +21,7 @@ pub struct ApprovalArgs {
         help_heading = "Approvals"
     )]
     pub emergency: Option<String>,
-    /// Leave an approval request open and return, instead of waiting for its outcome.
+    /// Return immediately and leave the approval request open, instead of waiting for its outcome.
     #[arg(skip)]
     pub no_wait: bool,
 }

@@ -1,7 +1,7 @@
 //! RPCs that may require another operator's approval.
 //!
-//! The command waits for the approval, repeats its call and then continues normally. The request outlives the command,
-//! so the user is shown how to have it approved and how to withdraw it.
+//! The command waits for approval, retries the call and then continues normally. The request stays open after the
+//! command exits, so the user is shown how to get it approved and how to withdraw it.
 
 use std::time::Duration;
 
@@ -23,19 +23,20 @@ use crate::notice::{print_note, to_one_line};
 use crate::time_format::format_unix_millis;
 
 pub const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum consecutive polling failures. A cluster that loses its leader recovers in less time.
+/// Maximum number of consecutive polling failures. This allows enough time for the cluster to recover from losing its
+/// leader.
 const FAILURES_MAX: u32 = 60;
-/// Polls between two checks for obstacles, which cost the server a copy of its state.
+/// Number of polls between checks for obstacles to approval. Each check requires the server to copy its state.
 const POLLS_PER_CHECK: u32 = 150;
 /// Error code for changes that wait for approval.
 pub const PENDING: &str = "MM-3833";
 
-/// Returns the ID of the request that a call with `no_wait` left open, if that is why it failed.
+/// Returns the ID of the pending approval request if the call failed because `no_wait` left the request open.
 pub fn pending_request(failure: &Failure) -> Option<&str> {
     (failure.code() == PENDING).then(|| failure.reason())
 }
 
-/// Sends a request, and waits for approval if it needs one.
+/// Sends a request, and waits for approval if required.
 pub async fn send_with_approval<Q: Clone, A>(
     context: &ClientContext,
     operation: &str,
@@ -46,8 +47,8 @@ pub async fn send_with_approval<Q: Clone, A>(
     sent.map(|(answer, _)| answer)
 }
 
-/// Like `send_with_approval`, but also returns whether it was approved. If so, the action completed before the response
-/// was built.
+/// Like `send_with_approval`, but also returns whether the request went through approval. In that case, the action
+/// completed before the response was built.
 pub async fn send_with_approval_status<Q: Clone, A>(
     context: &ClientContext,
     operation: &str,
@@ -109,7 +110,7 @@ pub async fn connect_approvals(
     Ok(ApprovalsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-/// Fetches a request together with the other inputs to its hash.
+/// Fetches a request, along with the other values needed to compute its hash.
 pub async fn get_request(
     id: &str,
     context: &ClientContext,
@@ -125,7 +126,8 @@ pub async fn get_request(
     })
 }
 
-/// Asks why a request cannot succeed, or each request if `id` is empty. This is advisory, so failures are no errors.
+/// Fetches the reasons why a request cannot succeed. An empty `id` selects all requests. The result is only advisory,
+/// so errors are ignored.
 pub async fn fetch_obstacles(id: &str, context: &ClientContext) -> Vec<wire::Obstacle> {
     let Ok(mut client) = connect_approvals(context).await else {
         return Vec::new();

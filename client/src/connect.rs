@@ -1,5 +1,5 @@
-//! Locates the daemons: by flag, environment variable, development cluster directory, or the default sockets of an
-//! installation. `remote` handles servers on other machines.
+//! Locates the daemons using flags, environment variables, a development cluster directory or an installation's default
+//! sockets. Servers on other machines are handled in `remote`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,8 @@ use crate::installation::{
 };
 use crate::notice::print_note;
 
-/// The admin socket of an installed server, and its default location if the configuration sets none.
+/// Candidate admin socket paths: the path used by an installed server, and the default used when the configuration does
+/// not set a path.
 const SERVER_SOCKETS: [&str; 2] = [
     DEFAULT_SERVER_SOCKET,
     "/var/lib/mintmark/data/private/admin.sock",
@@ -31,13 +32,13 @@ const SERVER_SOCKETS: [&str; 2] = [
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Deadline of one CLI request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum response size: a maximum-size request plus the server's additions.
+/// Maximum response size. Large enough for a maximum-size request plus the data that the server adds.
 pub const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Flags and variables that locate the daemons.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConnectArgs {
-    /// Set by `mintmark import`, whose changes the servers apply with limited rights.
+    /// Set by `mintmark import`. The servers apply imported changes with restricted permissions.
     #[arg(skip)]
     pub import: Option<Import>,
     /// Directory created by `mintmark dev --dir DIR` or `mintmark init --dir DIR`.
@@ -79,8 +80,8 @@ pub struct ConnectArgs {
         help_heading = "Connection"
     )]
     pub workload_socket: Option<String>,
-    /// API address of a remote server, to which the command authenticates with an X.509-SVID. Separate several with
-    /// commas to try them in turn.
+    /// API address of a remote server. The command authenticates with an X.509-SVID. Separate multiple addresses with
+    /// commas to try them in order.
     #[arg(
         id = "server",
         long = "server",
@@ -111,7 +112,8 @@ pub struct ConnectArgs {
         help_heading = "Other clusters"
     )]
     pub identity: Option<PathBuf>,
-    /// Whether the command line names the identity. The environment may name one for some commands only.
+    /// Whether the identity was specified on the command line. An identity set in the environment may be intended only
+    /// for certain commands.
     #[arg(skip)]
     pub is_identity_from_flag: bool,
     /// The reason shown to approvers.
@@ -282,7 +284,7 @@ impl ConnectArgs {
     }
 }
 
-/// The first daemon that is not frozen. A single one is not probed, because there is no alternative to it.
+/// Returns the first responsive daemon. If there is only one candidate, it is returned without being probed.
 async fn first_responsive(mut channels: Vec<Channel>) -> Option<Channel> {
     if channels.len() == 1 {
         return channels.pop();
@@ -355,7 +357,7 @@ fn stray_line_end(path: &Path) -> Option<&'static str> {
     )
 }
 
-/// Parses an address flag, using `default_port` if it has none.
+/// Parses an address flag, using `default_port` if no port is specified.
 pub fn parse_address_flag(flag: &str, text: &str, default_port: u16) -> Result<Address, Failure> {
     let text = text.trim();
     let with_port =
@@ -389,8 +391,8 @@ pub fn socket_channel(host: &Host, socket: &Path) -> Channel {
     create_channel(host.network.clone(), target, channel_options())
 }
 
-/// Returns channel timeouts longer than the request deadline, so that [`send_request`] is what times out and the error
-/// is always the same.
+/// Returns channel options with timeouts longer than the request deadline, so that [`send_request`] always times out
+/// first and the error is consistent.
 pub fn channel_options() -> ChannelOptions {
     ChannelOptions {
         response_timeout: REQUEST_TIMEOUT.saturating_mul(2),

@@ -1,7 +1,8 @@
 //! The `--consistency` flag of read commands.
 //!
-//! By default a read sees every write acknowledged before it started, on any server, or fails and suggests
-//! `--consistency local`. Possibly stale results are returned only on request.
+//! By default, a read on any server observes every write that was acknowledged before the read started. If this cannot
+//! be guaranteed, the read fails and suggests `--consistency local`. Potentially stale results are returned only when
+//! explicitly requested.
 
 use clap::{Args, ValueEnum};
 use mintmark_proto::code;
@@ -44,7 +45,8 @@ impl Consistency {
     ///
     /// # Errors
     ///
-    /// Fails like [`crate::connect::send_request`], adding advice if no quorum confirms the read.
+    /// Returns the same errors as [`crate::connect::send_request`], with an added hint if the read could not be
+    /// confirmed by a quorum.
     pub async fn send_request<Q, A, F>(
         self,
         operation: &str,

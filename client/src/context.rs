@@ -1,4 +1,4 @@
-//! The host and connection settings of a client, and file access that reports a [`Failure`].
+//! A client's host and connection settings, and file helpers that report errors as a [`Failure`].
 
 use std::borrow::Cow;
 use std::io::{BufReader, Read};
@@ -114,7 +114,8 @@ impl ClientContext {
         written.map_err(|e| write_error(path, &e))
     }
 
-    /// Writes a secret owned by the owner of `folder`, so that the daemon can read it whichever user it runs as.
+    /// Writes a secret file with the same owner as `folder`, so that the daemon can read it regardless of which user it
+    /// runs as.
     pub fn write_secret(&self, folder: &Path, path: &Path, secret: &str) -> Result<(), Failure> {
         let found = std::fs::metadata(folder).map_err(|e| unreadable(folder, &e))?;
         let owner = FileOwner {

@@ -1,4 +1,4 @@
-//! `DIR/endpoints.json`, through which scripts and `mintmark` commands discover a development cluster.
+//! The `DIR/endpoints.json` file, which scripts and `mintmark` commands use to discover a development cluster.
 
 use std::path::{Path, PathBuf};
 

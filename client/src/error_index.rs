@@ -1,7 +1,7 @@
 //! The embedded error index, `docs/errors.md`.
 //!
-//! An error's next step comes from this index unless the reporting code has more specific advice. Every error therefore
-//! has one, and the documentation cannot disagree with the binary.
+//! The next step suggested for an error is taken from this index, unless the code that reports the error has more
+//! specific advice. This ensures that every error has a next step, and keeps the documentation in sync with the binary.
 
 pub use mintmark_runtime::error_text::find_error_code;
 

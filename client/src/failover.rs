@@ -1,7 +1,8 @@
-//! Finds a server that responds, without waiting for one that is frozen.
+//! Finds a responsive server without blocking on servers that are hung.
 //!
-//! Only probes are sent to several servers. The command itself goes to the chosen one, once, so a change is never
-//! applied twice. A probe is not cancelled when the next one starts, so a distant server still wins if it is the only one.
+//! Only probes are sent to multiple servers. The command itself is sent once, to the selected server, so a change is
+//! never applied twice. Earlier probes are not cancelled when the next probe starts, so a high-latency server is still
+//! selected if no other server responds.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,12 +15,12 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// How long a server has to itself before the next one is probed too.
+/// How long to wait for a server to respond before also probing the next server.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// How long a server may take to connect and respond to a health check.
 pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs probes in order, each when the one before has ended or has had its head start.
+/// Runs probes in order, starting each probe when the previous probe has finished or its head start has elapsed.
 pub struct StaggeredProbes<F> {
     waiting: std::vec::IntoIter<Pin<Box<F>>>,
     running: FuturesUnordered<Pin<Box<F>>>,
@@ -33,7 +34,7 @@ impl<F: Future> StaggeredProbes<F> {
         }
     }
 
-    /// Returns the outcome of the next probe that ends, or `None` when all have ended.
+    /// Returns the result of the next probe to finish, or `None` once all probes have finished.
     pub async fn next(&mut self) -> Option<F::Output> {
         for probe in self.waiting.by_ref() {
             self.running.push(probe);

@@ -19,7 +19,7 @@ use crate::error_index;
 pub enum Exit {
     /// A failure with no more specific exit code.
     Failure = 1,
-    /// The command line, or a file that it names, is invalid.
+    /// The command line, or a file specified on it, is invalid.
     Usage = 2,
     /// The requested resource does not exist.
     NotFound = 3,
@@ -68,7 +68,7 @@ impl Failure {
         }
     }
 
-    /// Returns true if daemon logs may explain the failure, which excludes usage errors and closed output.
+    /// Returns true if the daemon logs might explain the failure. Returns false for usage errors and closed output.
     pub fn daemon_logs_may_help(&self) -> bool {
         self.exit != Exit::Usage && !self.output_closed
     }
@@ -133,8 +133,8 @@ impl Failure {
         self
     }
 
-    /// Returns the explicit next step if set, then the index's advice for the daemon's code, then that for this
-    /// failure's code.
+    /// Returns the explicit next step, if set. Otherwise falls back to the error index, looking up the daemon's code
+    /// first and then this failure's code.
     pub fn next_step(&self) -> Option<&str> {
         let of_daemon =
             || error_index::advice_for_code(error_index::find_error_code(self.reason.as_deref()?)?);
@@ -171,8 +171,8 @@ impl Failure {
         self.exit
     }
 
-    /// Converts a failed RPC. The exit code follows the gRPC code, and the reason is the daemon's message, which
-    /// carries its own stable code.
+    /// Converts a failed RPC. The exit code is derived from the gRPC status code. The reason is the daemon's message,
+    /// which includes its own stable error code.
     pub fn from_status(operation: &str, status: &tonic::Status) -> Self {
         use tonic::Code;
         let (code, exit) = match status.code() {

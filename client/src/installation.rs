@@ -27,7 +27,7 @@ pub struct DaemonPaths {
 }
 
 impl DaemonPaths {
-    /// Returns the data directory, which holds no keys and is safe to copy.
+    /// Returns the data directory, which contains no keys and is safe to copy.
     pub fn data_dir(&self) -> PathBuf {
         self.state_dir.join("data")
     }
@@ -47,7 +47,7 @@ impl DaemonPaths {
 }
 
 impl Installation {
-    /// Creates an installation under `directory`, or the system-wide one for `None`.
+    /// Creates an installation under `directory`, or the system-wide installation if `directory` is `None`.
     pub fn new(directory: Option<&Path>) -> Self {
         Self(directory.map(|own| std::path::absolute(own).unwrap_or_else(|_| own.to_owned())))
     }

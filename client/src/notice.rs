@@ -1,4 +1,4 @@
-//! Notices on stderr, and the escaping of untrusted text for a terminal.
+//! Prints notices to stderr, and escapes untrusted text for display in a terminal.
 
 use std::borrow::Cow;
 use std::io::Write as _;

@@ -1,7 +1,7 @@
 //! Connects commands to servers on other machines.
 //!
-//! A server must prove that it belongs to the trust domain before anything is sent to it. A command directed at a
-//! remote cluster never falls back to another one, or to the local one.
+//! A server must prove that it belongs to the trust domain before anything is sent to it. A command that targets a
+//! remote cluster never falls back to the local cluster or to any other cluster.
 
 pub mod callback;
 pub mod contexts;
@@ -38,8 +38,8 @@ use crate::failure::{Exit, Failure};
 use crate::workload_api::IdentityChoice;
 
 impl ConnectArgs {
-    /// Connects to a remote server with an X.509-SVID, or to a local one through its admin socket. Among several
-    /// servers, the first that responds is used.
+    /// Connects to a remote server using an X.509-SVID, or to a local server through its admin socket. If there are
+    /// several servers, the first to respond is used.
     pub async fn connect_server(&self, host: &Host) -> Result<Channel, Failure> {
         match RemoteCluster::from_args_or_context(self, host)? {
             Some(remote) => Box::pin(remote.connect(self, host)).await,
@@ -117,7 +117,7 @@ impl RemoteCluster {
         }))
     }
 
-    /// Loads the requested identity, or otherwise the default one from the agent.
+    /// Loads the requested identity, or the default identity from the agent if none was requested.
     pub async fn identity(
         &self,
         args: &ConnectArgs,
@@ -140,7 +140,7 @@ impl RemoteCluster {
         let (own, bundle) = self.identity(args, host).await?;
         match self.cluster {
             Some(_) => self.connect_as(Some(&own), host).await,
-            // Without a pin there is only the bundle that came with the identity.
+            // Without a pin, the only available trust bundle is the one supplied with the identity.
             None => {
                 let trust = Arc::new(ClusterAuthorities::trusting_whole_bundle(bundle));
                 Ok(self
@@ -174,7 +174,8 @@ impl RemoteCluster {
         }
     }
 
-    /// Connects to the first verified server that can serve requests, or failing that, to one that responds.
+    /// Connects to the first verified server that is ready to serve requests. If no server is ready, falls back to any
+    /// server that responds.
     pub async fn connect_with_authorities(
         &self,
         client_identity: Option<&ClientIdentity>,
@@ -252,7 +253,7 @@ impl From<NoServerReached> for Failure {
     }
 }
 
-/// Returns the error for signing in without a context, in which the session would be stored.
+/// Returns the error for an attempt to sign in without a context. A context is required to store the session.
 pub fn no_context_error() -> Failure {
     let what = "no context is selected";
     Failure::new("MM-3620", Exit::NotFound, what)
@@ -263,7 +264,7 @@ pub fn no_context_error() -> Failure {
 struct ServerFailure<'a> {
     server: &'a Address,
     status: Status,
-    /// Whether the server was verified before it checked the client certificate.
+    /// Whether the client had already verified the server when the server checked the client certificate.
     was_connected: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Shell quoting for printed commands.
 //!
-//! A quoted word reaches the command unchanged, whatever it contains.
+//! A quoted word is passed to the command unchanged, regardless of its contents.
 
 use std::borrow::Cow;
 use std::path::Path;

@@ -1,13 +1,13 @@
 //! Determines the progress of a cluster upgrade.
 //!
-//! An upgrade is in progress while any server supports a newer format than the cluster uses.
+//! An upgrade is in progress as long as any server supports a newer format than the cluster currently uses.
 
 use mintmark_proto::mintmark::cluster::v1::Status;
 
 /// The state of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpgradeProgress {
-    /// All servers run the same release and the cluster uses its format.
+    /// All servers run the same release, and the cluster uses that release's format.
     Finished,
     /// The cluster can switch to this format.
     ReadyForFormatVersion(u32),

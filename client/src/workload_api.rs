@@ -71,7 +71,7 @@ pub fn endpoint(connect_args: &ConnectArgs, host: &Host) -> Result<Endpoint, Fai
     })
 }
 
-/// Returns true if the agent rejects all workloads because it was itself banned or evicted.
+/// Returns true if the agent is rejecting all workloads because the agent itself has been banned or evicted.
 fn is_agent_denied(reason: &str) -> bool {
     matches!(find_error_code(reason), Some("MM-2011" | "MM-2012"))
 }

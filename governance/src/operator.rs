@@ -11,15 +11,16 @@ use mintmark_identity::selector::{Selector, Selectors};
 
 use crate::grant::SPIFFE_SELECTOR_KIND;
 
-/// Maximum number of selectors from one sign-in. A user can be in many groups.
+/// Maximum number of selectors per sign-in. The limit is high because a user can belong to many groups.
 pub const OPERATOR_SELECTORS_MAX: usize = 512;
-/// The kind of the selector that uniquely identifies a user.
+/// The selector kind that uniquely identifies a user.
 pub const PERSON_SELECTOR_KIND: &str = "oidc";
 /// The prefix of that selector's value.
 pub const PERSON_SELECTOR_PREFIX: &str = "sub:";
-/// The selector of a silent sign-in, in which the provider reused its session instead of authenticating the user.
+/// Selector that marks a silent sign-in, in which the provider reused an existing session instead of authenticating the
+/// user.
 pub const SILENT_SIGN_IN_SELECTOR: (&str, &str) = ("flow", "remembered");
-/// How long after a sign-in its key can approve critical actions.
+/// How long after sign-in the session key can be used to approve critical actions.
 pub const FRESH_SIGN_IN_AGE_MAX: Duration = Duration::from_mins(10);
 /// Maximum length of a session.
 pub const SESSION_LENGTH_MAX: Duration = Duration::from_hours(12);
@@ -37,8 +38,8 @@ pub struct Operator {
     pub signed_in_at: Timestamp,
     /// When the session expires.
     pub session_until: Timestamp,
-    /// SHA-256 of the session's key. A user has one session at a time, so the selectors of one sign-in never apply to
-    /// another. It is `None` for a tool, which may have several sessions.
+    /// SHA-256 of the session key. A user has only one session at a time, so selectors from one sign-in never apply to
+    /// another. `None` for tools, which may have several concurrent sessions.
     pub session_key_sha256: Option<[u8; 32]>,
 }
 
@@ -85,7 +86,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Returns true if an SVID for the key with this hash belongs to the current session.
+    /// Returns true if the key with this hash is valid for the current session's SVIDs.
     #[must_use]
     pub fn is_session_key(&self, key_sha256: Option<&[u8; 32]>) -> bool {
         self.session_key_sha256
@@ -102,7 +103,7 @@ impl Operator {
         self.selectors.iter().find(is_person)
     }
 
-    /// Returns true if the user authenticated with the provider recently, and not silently.
+    /// Returns true if the user recently authenticated with the provider. Silent sign-ins do not count.
     #[must_use]
     pub fn is_sign_in_fresh(&self, now: Timestamp) -> bool {
         let was_remembered = |one: &Selector| (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR;

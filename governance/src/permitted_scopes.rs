@@ -1,8 +1,8 @@
 //! The scopes in which an operator's roles apply.
 //!
-//! [`ScopedRoles`] holds all of an operator's roles, and [`PermittedScopes`] the scopes in which they allow one
-//! permission. A resource with two IDs, such as an entry and its parent, is covered only if a single scope contains
-//! both, so an operator cannot bridge two scopes. See also `role` and `grant`.
+//! [`ScopedRoles`] holds all of an operator's roles, and [`PermittedScopes`] holds the scopes in which those roles
+//! grant a given permission. A resource with two IDs, such as an entry and its parent, is covered only if a single
+//! scope contains both, so an operator cannot bridge two scopes. See also `role` and `grant`.
 
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::scope::Scope;
@@ -89,8 +89,8 @@ impl PermittedScopes {
         self.0.iter().any(|scope| scope.contains_scope(other))
     }
 
-    /// Returns true if one scope contains both the entry's SPIFFE ID and its parent ID, as creating or updating it
-    /// requires.
+    /// Returns true if a single scope contains both the entry's SPIFFE ID and its parent ID, which is required to
+    /// create or update the entry.
     #[must_use]
     pub fn allows_entry(&self, entry: &RegistrationEntry) -> bool {
         let covers = |scope: &Scope| {
@@ -99,8 +99,8 @@ impl PermittedScopes {
         self.0.iter().any(covers)
     }
 
-    /// Returns true if an entry with this SPIFFE ID and parent is visible. Nodes belong to no scope, so an entry whose
-    /// parent is a node only needs its SPIFFE ID to be in scope.
+    /// Returns true if an entry with this SPIFFE ID and parent is visible. Nodes do not belong to any scope, so if the
+    /// parent is a node, only the SPIFFE ID has to be in scope.
     #[must_use]
     pub fn can_see_entry(&self, spiffe_id: &SpiffeId, parent: &SpiffeId) -> bool {
         let shows = |scope: &Scope| {

@@ -1,7 +1,8 @@
 //! Operator roles and their permissions.
 //!
-//! An [`OperatorRole`] is denied every [`Permission`] that is not listed for it. Roles that read or revoke across the
-//! trust domain cannot be scoped. See `scope` for where a role applies and `grant` for who has it.
+//! An [`OperatorRole`] has only the [`Permission`] values explicitly listed for it. Roles that can read or revoke
+//! across the whole trust domain cannot be scoped. See `scope` for where roles apply and `grant` for how they are
+//! assigned.
 
 use std::fmt;
 use std::str::FromStr;
@@ -52,7 +53,7 @@ pub enum OperatorRole {
     Security,
     /// Manages the entries and join tokens of a scope.
     Tenant,
-    /// Can read a scope and create entries in it that last up to a day.
+    /// Can read within a scope and create entries there with a lifetime of up to one day.
     Developer,
     /// Has read-only access to everything.
     Auditor,

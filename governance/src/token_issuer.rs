@@ -1,8 +1,9 @@
 //! External token issuers, such as CI systems, and the mapping of their claims to selectors.
 //!
-//! An entry whose parent is an issuer must identify the token's owner by a claim that does not transfer with a name. A
-//! token that an outsider could have triggered, for example with a pull request, matches only entries that select that
-//! trigger explicitly. `id_token` verifies tokens, and the replicated state detects replays.
+//! An entry whose parent is a token issuer must identify the token's owner by an immutable claim, rather than by a name
+//! that can be transferred. A token that an outsider could have triggered, for example through a pull request, only
+//! matches entries that explicitly select that trigger. Tokens are verified by `id_token`, and replays are detected in
+//! the replicated state.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ struct PlatformClaims {
     /// Claims that identify the token's owner, as pairs of selector name and claim name.
     owners: &'static [(&'static str, &'static str)],
     others: &'static [(&'static str, &'static str)],
-    /// A claim, and the prefixes of its values that an entry must select explicitly.
+    /// A claim name, and the value prefixes that only match if an entry selects them explicitly.
     named: Option<(&'static str, &'static [&'static str])>,
 }
 
@@ -40,8 +41,8 @@ macro_rules! claims {
     ($($name:literal),* $(,)?) => { &[$(($name, $name)),*] };
 }
 
-// Names are not owner claims, because they can be transferred. Claims that change with every run (commit, run, actor)
-// do not become selectors.
+// Names are not used as owner claims, because they can be transferred. Claims that change with every run (commit, run,
+// actor) are not mapped to selectors.
 const GITHUB: PlatformClaims = PlatformClaims {
     kind: "github",
     owners: claims!["repository_id", "repository_owner_id"],
@@ -106,7 +107,7 @@ const GITHUB_ADDED: PlatformClaims = PlatformClaims {
     kind: GITHUB.kind,
     owners: claims!["enterprise_id"],
     others: claims!["enterprise"],
-    // Dependabot's update jobs, which can run the code of dependencies.
+    // Dependabot update jobs, which can execute code from dependencies.
     named: Some(("event_name", &["dynamic"])),
 };
 
@@ -114,7 +115,7 @@ const GITLAB_ADDED: PlatformClaims = PlatformClaims {
     kind: GITLAB.kind,
     owners: claims!["job_project_id", "job_namespace_id"],
     others: claims!["job_namespace_path", "job_project_path", "ref_path"],
-    // The token of a child pipeline does not reveal whether a merge request started its parent.
+    // A child pipeline's token does not indicate whether the parent pipeline was triggered by a merge request.
     named: Some(("pipeline_source", &["parent_pipeline"])),
 };
 
@@ -134,12 +135,13 @@ const OTHER_KIND: &str = "jwt";
 /// All selector kinds that are derived from tokens.
 pub const TOKEN_SELECTOR_KINDS: [&str; 4] = [GITHUB.kind, GITLAB.kind, KUBERNETES.kind, OTHER_KIND];
 
-/// The version of the rules for claims. `apply()` must keep to the older one while servers of release 0.3 can run.
+/// Version of the claim rules. `apply()` must use the older version as long as the cluster may contain servers running
+/// release 0.3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClaimRules {
     /// The rules of release 0.3.
     Release03,
-    /// Adds claims of GitHub Enterprise and GitLab, and restricts GitLab's tags and child pipelines.
+    /// Adds GitHub Enterprise and GitLab claims, and restricts GitLab tags and child pipelines.
     Current,
 }
 
@@ -172,7 +174,7 @@ pub struct TokenIssuer {
     pub url: String,
     /// The required value of `aud`.
     pub audience: String,
-    /// Its keys as a JWK Set, or empty if the issuer publishes them.
+    /// The issuer's keys as a JWK Set, or empty if the issuer publishes them.
     pub keys: Vec<u8>,
 }
 
@@ -215,7 +217,7 @@ pub enum TokenIssuerError {
     },
 }
 
-/// An error validating the selectors of an entry for tokens.
+/// An error from validating the selectors of a token entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenEntryError {
@@ -316,7 +318,7 @@ impl TokenPlatform {
     /// Validates the selectors of an entry for this platform's tokens.
     ///
     /// # Errors
-    /// If a selector is unknown, or none identifies the owner.
+    /// Fails if a selector is unknown, or if no selector identifies the owner.
     pub fn check_entry(
         &self,
         selectors: &Selectors,
@@ -369,8 +371,9 @@ impl TokenPlatform {
             && !mistakes_tag_for_branch
     }
 
-    /// Returns true if the token is for a tag that its `ref` claim does not distinguish from a branch. GitLab protects
-    /// tags and branches separately, so a user who cannot push to `main` may be able to create a tag of that name.
+    /// Returns true if the token was issued for a tag but its `ref` claim looks the same as for a branch. GitLab
+    /// protects tags and branches separately, so a user who cannot push to `main` may still be able to create a tag
+    /// with that name.
     #[must_use]
     pub fn is_tag_with_bare_name(&self, token_selectors: &Selectors) -> bool {
         let is_tag = |one: &Selector| claim_value(one, "ref_type") == Some("tag");
@@ -399,7 +402,7 @@ fn has_claim(selectors: &Selectors, claim: &str) -> bool {
         .any(|one| claim_value(one, claim).is_some())
 }
 
-/// Explains why the tokens of GitHub or GitLab are not expected to have this selector, and suggests a correction.
+/// Explains why this selector is unlikely to match a GitHub or GitLab token, and suggests a correction.
 #[must_use]
 pub fn describe_unlikely_selector(selector: &str) -> Option<String> {
     let (kind, rest) = selector.split_once(':')?;

@@ -16,7 +16,7 @@ use mintmark_identity::jose::jwk::Jwk;
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-/// Maximum length of an origin in bytes. It is part of every assertion.
+/// Maximum length of an origin in bytes. The origin is included in every assertion.
 const PAGE_LENGTH_MAX: usize = 128;
 /// The flags for user presence and user verification (PIN or biometric).
 const FLAGS_NEEDED: u8 = 0b0000_0101;
@@ -24,7 +24,7 @@ const FLAGS_NEEDED: u8 = 0b0000_0101;
 const SHA256_LENGTH: usize = 32;
 /// Length of each half of a signature.
 const SCALAR_LENGTH: usize = 32;
-/// Length of a signature by the smallest accepted RSA key. An ES256 signature is always shorter.
+/// Signature length for the smallest accepted RSA key. ES256 signatures are always shorter.
 const RSA_SIGNATURE_LENGTH_MIN: usize = 256;
 /// Domain separator for registration, so that a registration cannot be mistaken for an approval.
 const REGISTRATION_CONTEXT: &[u8] = b"mintmark authenticator v1\0";
@@ -137,7 +137,7 @@ struct ClientData {
 }
 
 impl Assertion<'_> {
-    /// Verifies that the key in `spki` signed this challenge, and returns the origin on which it did.
+    /// Verifies that this challenge was signed by the key in `spki`, and returns the assertion's origin.
     ///
     /// # Errors
     /// [`AssertionError`].
@@ -176,10 +176,10 @@ impl Assertion<'_> {
     }
 }
 
-/// Returns the algorithm with which an authenticator's key is verified. Windows Hello often has only RSA keys.
+/// Returns the verification algorithm for an authenticator's key. Windows Hello often supports only RSA keys.
 #[must_use]
 pub fn key_algorithm(spki: &[u8]) -> JwsAlgorithm {
-    // Revocation compares keys byte by byte, so a second encoding of an RSA key must not verify.
+    // Revocation compares keys byte by byte, so non-canonical encodings of an RSA key must be rejected.
     let is_canonical_rsa = |key: Jwk| key.is_rsa() && key.to_spki().is_ok_and(|der| der == spki);
     match Jwk::from_spki(spki).is_ok_and(is_canonical_rsa) {
         true => JwsAlgorithm::Rs256,
@@ -187,7 +187,7 @@ pub fn key_algorithm(spki: &[u8]) -> JwsAlgorithm {
     }
 }
 
-/// Converts a signature from the form in which browsers return it to that of [`Assertion::signature`].
+/// Converts a signature from the format returned by browsers to the format used by [`Assertion::signature`].
 #[must_use]
 pub fn signature_from_browser(signature: &[u8]) -> Option<Vec<u8>> {
     match signature.len() >= RSA_SIGNATURE_LENGTH_MIN {
@@ -196,7 +196,7 @@ pub fn signature_from_browser(signature: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns the challenge that an authenticator signs to prove that this operator possesses it.
+/// Returns the challenge that an authenticator signs during registration, as proof of possession by this operator.
 #[must_use]
 pub fn registration_challenge(operator: &str) -> [u8; 32] {
     let mut hasher = Sha256::new();

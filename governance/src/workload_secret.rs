@@ -1,6 +1,6 @@
 //! Metadata of the secrets that are delivered to workloads, such as passwords and API keys.
 //!
-//! The name of a [`WorkloadSecret`] needs no escaping in a vault record, an audit event or a command line. Values are
+//! [`WorkloadSecret`] names can be used in vault records, audit events and command lines without escaping. Values are
 //! sealed in the vault, and `mintmark_state` controls access to them.
 
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ impl SecretName {
     /// Parses a secret name.
     ///
     /// # Errors
-    /// If `text` is empty, too long or contains a disallowed character.
+    /// Fails if `text` is empty, is too long or contains a disallowed character.
     pub fn parse(text: &str) -> Result<Self, SecretNameError> {
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
         let begins = text.starts_with(|first: char| first.is_ascii_alphanumeric());
@@ -122,8 +122,8 @@ impl WorkloadSecret {
     }
 }
 
-/// Returns the name of the vault record for one version of a secret. Records are bound to their names, so a value
-/// cannot be substituted for another secret or version.
+/// Returns the vault record name for a version of a secret. Records are bound to their names, so a value cannot be
+/// swapped with that of another secret or version.
 #[must_use]
 pub fn secret_vault_record_name(name: &SecretName, version: u64) -> String {
     format!("secret/{name}/{version}")

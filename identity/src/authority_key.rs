@@ -1,9 +1,9 @@
 //! The private keys of an authority.
 //!
-//! An [`AuthorityKey`] signs for an X.509 authority, a JWT authority or the trust domain itself, and can be serialized
-//! for sealing. With hybrid signatures, the P-256 and ML-DSA-65 keys form a unit: they are generated, sealed,
-//! activated, tainted and dropped together, and have no other use. The matching certificate is in
-//! `svid::x509::authority`.
+//! An [`AuthorityKey`] is the signing key of an X.509 authority, a JWT authority or the trust domain itself, and can be
+//! serialized for sealing. With hybrid signatures, the P-256 and ML-DSA-65 keys are treated as a unit. They are
+//! generated, sealed, activated, tainted and dropped together, and are never used for anything else. The corresponding
+//! certificate is defined in `svid::x509::authority`.
 
 use zeroize::Zeroizing;
 
@@ -106,7 +106,7 @@ impl AuthorityKey {
         Ok(bytes)
     }
 
-    /// Parses the output of [`AuthorityKey::to_bytes`] from any release so far.
+    /// Parses the output of [`AuthorityKey::to_bytes`] from this or any earlier release.
     ///
     /// # Errors
     /// [`KeyError::Malformed`].

@@ -1,8 +1,8 @@
 //! Trust bundles.
 //!
 //! A [`Bundle`] holds the authorities of one trust domain, and a [`BundleSet`] holds the bundles that a verifier
-//! trusts. Unlike its document, a bundle records its trust domain (bundle specification section 3). An SVID is verified
-//! only against the bundle of its own trust domain.
+//! trusts. A bundle records its trust domain, although the bundle document does not (bundle specification section 3).
+//! An SVID is verified only against the bundle of its own trust domain.
 
 pub mod document;
 pub mod portable;
@@ -19,7 +19,7 @@ use crate::jose::jwk::{Jwk, JwkError};
 use crate::svid::x509::anchor::{self, AnchorError};
 use crate::trust_domain::TrustDomain;
 
-/// The refresh interval of a bundle without a refresh hint (bundle specification section 6.1).
+/// The refresh interval used when a bundle has no refresh hint (bundle specification section 6.1).
 pub const DEFAULT_REFRESH_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum length of a `kid` in bytes. It identifies a key and is not meant to carry data.
 pub const KID_BYTES_MAX: usize = 1_024;
@@ -129,7 +129,7 @@ impl JwtAuthority {
         })
     }
 
-    /// The key ID by which tokens refer to this key.
+    /// The key ID that tokens use to refer to this key.
     #[must_use]
     pub fn kid(&self) -> &str {
         &self.kid
@@ -166,7 +166,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Creates a bundle without authorities, against which no SVID verifies.
+    /// Creates a bundle with no authorities. Verification against it always fails.
     #[must_use]
     pub const fn empty(trust_domain: TrustDomain) -> Self {
         Self {
@@ -185,8 +185,8 @@ impl Bundle {
         self.x509.is_empty() && self.jwt.is_empty() && self.wit.is_empty()
     }
 
-    /// Returns true if the bundles differ in anything but their sequence number, so that publishing this one requires a
-    /// new number (bundle specification section 4.1.1).
+    /// Returns true if the bundles differ in anything other than their sequence number, in which case publishing this
+    /// bundle requires a new sequence number (bundle specification section 4.1.1).
     #[must_use]
     pub fn differs_from(&self, other: &Self) -> bool {
         self.trust_domain != other.trust_domain
@@ -275,9 +275,9 @@ impl BundleSet {
 
     /// Returns another trust domain that shares an authority key with `bundle`, if any.
     ///
-    /// SPIFFE allows shared keys but urges great care (bundle specification section 6.2), so warn the user who adds
-    /// such a bundle. Our verifiers reject intermediates that name another trust domain, but cannot attribute one that
-    /// names none.
+    /// SPIFFE allows shared keys but advises great caution (bundle specification section 6.2), so users who add such a
+    /// bundle should be warned. Our verifiers reject intermediates that specify another trust domain, but cannot tell
+    /// which domain an intermediate belongs to if it does not specify one.
     #[must_use]
     pub fn domain_sharing_authority_with(&self, bundle: &Bundle) -> Option<&TrustDomain> {
         let others = self

@@ -24,18 +24,19 @@ use crate::trust_domain::TrustDomain;
 /// The document member that lists the authorities. A reader that ignores it sees an ordinary bundle document.
 const AUTHORITIES_MEMBER: &str = "mintmark_authorities";
 
-/// SHA-256 of a whole DER certificate. Key identifiers are unsuitable, because the certificate's creator chooses them.
+/// SHA-256 of an entire DER certificate. Key identifiers are not used because they are chosen by whoever creates the
+/// certificate.
 pub(crate) type CertificateHash = [u8; 32];
 
 pub(crate) fn certificate_hash(der: &[u8]) -> CertificateHash {
     Sha256::digest(der).into()
 }
 
-/// The authorities whose SVIDs the servers, agents and operator tools of a trust domain accept from each other.
+/// The authorities that a trust domain's servers, agents and operator tools trust when authenticating each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterAuthorities {
     bundle: Arc<Bundle>,
-    /// `None` if the source of the bundle did not list them.
+    /// `None` if the bundle's source did not list the authorities.
     authorities: Option<Arc<BTreeSet<CertificateHash>>>,
 }
 
@@ -59,8 +60,8 @@ impl ClusterAuthorities {
 
     /// Trusts every SVID that verifies against the bundle.
     ///
-    /// This is for a bundle from an operator's file or from a 0.2 server, neither of which identifies the cluster's own
-    /// authorities. With an upstream root, it trusts every intermediate under that root.
+    /// Used for bundles from an operator-supplied file or a 0.2 server, neither of which identifies the cluster's own
+    /// authorities. If the bundle contains an upstream root, every intermediate under that root is trusted.
     #[must_use]
     pub const fn trusting_whole_bundle(bundle: Arc<Bundle>) -> Self {
         Self {
@@ -75,7 +76,7 @@ impl ClusterAuthorities {
         &self.bundle
     }
 
-    /// Returns a copy with the same authorities and another bundle.
+    /// Returns a copy with the same authorities but a different bundle.
     #[must_use]
     pub fn with_bundle(&self, bundle: Arc<Bundle>) -> Self {
         Self {
@@ -90,8 +91,8 @@ impl ClusterAuthorities {
         self.authorities == other.authorities
     }
 
-    /// Returns true if both trust at least one common authority. Two clusters under the same upstream CA share only its
-    /// root, which is not enough if both list their authorities.
+    /// Returns true if the two have at least one trusted authority in common. If both list their authorities, merely
+    /// sharing an upstream CA's root does not count.
     #[must_use]
     pub fn shares_authority_with(&self, other: &Self) -> bool {
         match (&self.authorities, &other.authorities) {
@@ -111,7 +112,7 @@ impl ClusterAuthorities {
     /// Verifies a peer's certificate chain, leaf first.
     ///
     /// # Errors
-    /// If the chain is not a valid X.509-SVID or was not issued by this cluster.
+    /// Fails if the chain is not a valid X.509-SVID or was not issued by this cluster.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],

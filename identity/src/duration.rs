@@ -1,6 +1,6 @@
 //! Human-readable durations such as `90s`, `1h30m` and `250ms`.
 //!
-//! A unit is required, because a bare number is ambiguous. Displayed values can be parsed again. Callers enforce their
+//! A unit is required, because a bare number is ambiguous. Formatted values can be parsed back. Callers enforce their
 //! own bounds.
 
 use std::fmt;
@@ -72,7 +72,7 @@ impl DurationText {
 
 fn split_while(text: &str, matches: impl Fn(&u8) -> bool) -> (&str, &str) {
     let count = text.bytes().take_while(matches).count();
-    // Only ASCII bytes are counted, so this is a character boundary.
+    // Only ASCII bytes were counted, so the split falls on a character boundary.
     text.split_at_checked(count).unwrap_or(("", text))
 }
 
@@ -83,7 +83,8 @@ impl FromStr for DurationText {
     }
 }
 
-/// Never uses days: these strings can end up in the replicated state, so all releases must format them identically.
+/// Never formats in days, because these strings can end up in the replicated state and must be identical across
+/// releases.
 impl fmt::Display for DurationText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, millis) = (self.0.as_secs(), self.0.subsec_millis());

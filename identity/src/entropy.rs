@@ -54,7 +54,7 @@ impl SeededEntropy {
     }
 
     fn next(&self) -> u64 {
-        // Splitmix64: a counter that advances by the golden ratio, and a finaliser.
+        // Splitmix64, which increments a counter by the golden ratio and applies a finaliser.
         let position = self.drawn.fetch_add(1, Ordering::SeqCst).wrapping_add(1);
         mix(self
             .seed

@@ -21,12 +21,12 @@ pub const ENTRY_ID_BYTES_MAX: usize = 255;
 pub const HINT_BYTES_MAX: usize = 1_024;
 /// Maximum TTL of an entry. SPIRE's API represents TTLs as `int32` seconds.
 pub const ENTRY_TTL_MAX: Duration = Duration::from_secs(i32::MAX as u64);
-/// Maximum number of selectors, DNS names or federated trust domains per entry. It bounds the work that an entry adds
-/// to every match, certificate and bundle push.
+/// Maximum number of selectors, DNS names or federated trust domains per entry. This bounds each entry's cost in
+/// matching, certificate issuance and bundle pushes.
 pub const ENTRY_LIST_ITEMS_MAX: usize = 256;
 
-/// Maximum number of DNS names in a certificate, and therefore in a new entry. Stored entries with more get only
-/// JWT-SVIDs.
+/// Maximum number of DNS names in a certificate, and therefore in a new entry. Existing entries that exceed it can only
+/// be issued JWT-SVIDs.
 pub const DNS_NAMES_MAX: usize = 64;
 
 /// The ID of a registration entry, unique in the trust domain. Cloning is cheap.
@@ -38,15 +38,15 @@ pub struct EntryId(Arc<str>);
 #[error("entry id must be 1 to 255 bytes of A-Z, a-z, 0-9, '.', '-' and '_'")]
 pub struct EntryIdError;
 
-/// The ID of the entry for the user of a development cluster. It matches all of that user's processes, so agents list
-/// it last.
+/// ID of the entry for a development cluster's user. The entry matches all of that user's processes, so agents list it
+/// last.
 pub const DEVELOPMENT_USER_ENTRY_ID: &str = "development-user";
 
 impl EntryId {
     /// Parses an entry ID.
     ///
     /// # Errors
-    /// If `text` is empty, longer than 255 bytes or contains a disallowed character.
+    /// Fails if `text` is empty, is longer than 255 bytes or contains a disallowed character.
     pub fn parse(text: impl AsRef<str>) -> Result<Self, EntryIdError> {
         let text = text.as_ref();
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
@@ -98,7 +98,7 @@ pub struct RegistrationEntry {
     pub revision: u64,
     /// The identity that the entry assigns.
     pub spiffe_id: SpiffeId,
-    /// The agent, node alias or server that may serve it.
+    /// The agent, node alias or server that is authorized to serve this entry.
     pub parent_id: SpiffeId,
     /// A workload must have all of these selectors to match.
     pub selectors: Selectors,
@@ -116,7 +116,7 @@ pub struct RegistrationEntry {
     pub expires_at: Option<Timestamp>,
     /// DNS names of its X.509-SVIDs; the first also becomes the common name.
     pub dns_names: Vec<String>,
-    /// Whether agents hand the SVID to a store instead of the Workload API.
+    /// Whether agents deliver the SVID to an SVID store instead of serving it over the Workload API.
     pub store_svid: bool,
     /// A label set by the operator to distinguish a workload's identities.
     pub hint: String,
@@ -140,7 +140,7 @@ pub enum EntryError {
         /// The entry's own trust domain.
         trust_domain: TrustDomain,
     },
-    /// The SPIFFE ID has no path, which a workload's ID requires.
+    /// The SPIFFE ID has no path, but workload IDs require one.
     #[error("SPIFFE ID {id} has no path; a workload's ID needs one")]
     SpiffeIdWithoutPath {
         /// The rejected ID.
@@ -317,7 +317,7 @@ fn validate_ttl(field_name: &'static str, ttl: Option<Duration>) -> Result<(), E
 #[must_use]
 pub fn is_dns_name(name: &str) -> bool {
     let labels = match name.strip_prefix("*.") {
-        // Every verifier rejects a wildcard for a whole top-level domain.
+        // Wildcards that cover an entire top-level domain are rejected by all verifiers.
         Some(rest) if rest.contains('.') => rest,
         Some(_) => return false,
         None => name,

@@ -1,9 +1,9 @@
 //! Bundle endpoints and the rules for refreshing federated bundles.
 //!
-//! A [`BundleEndpoint`] is the URL of a trust domain's bundle together with the profile that authenticates its server.
-//! The URL always uses `https://` and has no user information, and neither the trust domain nor the profile is ever
-//! inferred from it. This module decides when to fetch and whether a fetched bundle replaces the stored one;
-//! `ca-server` does the fetching.
+//! A [`BundleEndpoint`] consists of a trust domain's bundle URL and the profile used to authenticate its server. The
+//! URL always uses `https://` and contains no user information. Neither the trust domain nor the profile is ever
+//! inferred from the URL. This module decides when to fetch and whether a fetched bundle replaces the stored bundle;
+//! the fetching itself is done by `ca-server`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -52,7 +52,7 @@ impl EndpointUrl {
     /// Parses a URL. A fragment is dropped, because it is never sent to the server.
     ///
     /// # Errors
-    /// If the URL violates federation specification section 5.2.1.1 or 5.2.2.1.
+    /// Fails if the URL violates section 5.2.1.1 or 5.2.2.1 of the federation specification.
     pub fn parse(text: &str) -> Result<Self, EndpointUrlError> {
         if text.len() > ENDPOINT_URL_BYTES_MAX {
             return Err(EndpointUrlError::TooLong);
@@ -81,7 +81,7 @@ impl EndpointUrl {
     /// Resolves the target of a redirect from this URL.
     ///
     /// # Errors
-    /// If the target is not a valid bundle endpoint URL.
+    /// Fails if the redirect target is not a valid bundle endpoint URL.
     pub fn resolve_redirect(&self, location: &str) -> Result<Self, EndpointUrlError> {
         if location.starts_with('/') && !location.starts_with("//") {
             return Self::parse(&format!("https://{}{location}", self.authority()));
@@ -162,10 +162,10 @@ impl EndpointProfile {
         }
     }
 
-    /// Parses a profile name and the endpoint's SPIFFE ID, which only `https_spiffe` has.
+    /// Parses a profile name and, for `https_spiffe` only, the endpoint's SPIFFE ID.
     ///
     /// # Errors
-    /// If either is invalid or they are inconsistent. Neither is ever inferred from the other.
+    /// Fails if either value is invalid or the two are inconsistent. Neither is ever inferred from the other.
     pub fn parse(name: &str, endpoint_id: Option<&str>) -> Result<Self, EndpointProfileError> {
         match (name, endpoint_id) {
             ("https_web", None) => Ok(Self::HttpsWeb),
@@ -193,13 +193,13 @@ pub enum EndpointProfileError {
     /// `https_spiffe` was given without the endpoint's SPIFFE ID.
     #[error("profile https_spiffe needs the SPIFFE ID of the endpoint")]
     MissingId,
-    /// `https_web` was given with a SPIFFE ID, but its server has no SVID.
+    /// A SPIFFE ID was specified for `https_web`, although servers using that profile do not present an SVID.
     #[error("profile https_web has no SPIFFE ID of the endpoint")]
     UnexpectedId,
     /// The ID is malformed.
     #[error("the SPIFFE ID of the endpoint is malformed")]
     InvalidId(#[from] SpiffeIdError),
-    /// The ID has no path, so no SVID can have it.
+    /// The ID has no path, so it cannot appear in an SVID.
     #[error("the SPIFFE ID of the endpoint has no path, so it is nobody's")]
     IdWithoutPath,
 }
@@ -220,15 +220,15 @@ pub enum BundleFreshness {
     Same,
     /// It replaces the stored bundle.
     Newer,
-    /// It replaces the stored bundle, but violates the specification by reusing its sequence number.
+    /// The fetched bundle replaces the stored bundle, but reuses its sequence number in violation of the specification.
     ChangedWithSameSequence,
-    /// It has already been superseded, so the endpoint is serving stale data.
+    /// The fetched bundle has already been superseded, so the endpoint is serving stale data.
     Older,
 }
 
 impl BundleFreshness {
-    /// Compares a fetched bundle with the stored one. Only a lower sequence number makes it older (federation
-    /// specification section 4.2).
+    /// Compares a fetched bundle with the stored bundle. It is considered older only if it has a lower sequence number
+    /// (federation specification section 4.2).
     #[must_use]
     pub fn compare(stored: Option<&Bundle>, fetched: &Bundle) -> Self {
         let Some(stored) = stored else {
@@ -247,8 +247,8 @@ impl BundleFreshness {
 
 /// Returns the delay before the next fetch, given the number of consecutive failures.
 ///
-/// After a success the delay is at most the refresh period, and after a failure at least that. `jitter_seed` spreads
-/// out the fetches of different trust domains.
+/// The delay is at most the refresh period after a success, and at least the refresh period after a failure.
+/// `jitter_seed` staggers the fetches for different trust domains.
 #[must_use]
 pub fn next_fetch_delay(
     stored: Option<&Bundle>,

@@ -16,14 +16,14 @@ use crate::svid::x509::structure::{encode_extension, encode_sequence, has_algori
 
 pub use verify::HybridError;
 
-/// subjectAltPublicKeyInfo: the alternative public key of an issuer that makes alternative signatures.
+/// subjectAltPublicKeyInfo: the public key used to verify an issuer's alternative signatures.
 pub const SUBJECT_ALT_PUBLIC_KEY_INFO: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.72");
-/// altSignatureAlgorithm: the algorithm of the alternative signature, which also covers this extension.
+/// altSignatureAlgorithm: the alternative signature's algorithm. This extension is itself covered by that signature.
 pub const ALT_SIGNATURE_ALGORITHM: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.73");
 /// altSignatureValue: the alternative signature.
 pub const ALT_SIGNATURE_VALUE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.74");
 
-/// An algorithm for alternative signatures. We sign with ML-DSA-65 and verify all three.
+/// An algorithm for alternative signatures. Signing uses ML-DSA-65, and verification supports all three.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlternativeAlgorithm {
     /// ML-DSA-44.

@@ -90,8 +90,8 @@ impl JwsAlgorithm {
         }
     }
 
-    /// Returns the algorithm that a key signs tokens with: the one for its curve, or RS256 for RSA. Returns `None` for
-    /// key types that JWT-SVID does not support, such as Ed25519.
+    /// Returns the token signing algorithm for a key, which is determined by the curve for EC keys and is RS256 for
+    /// RSA. Returns `None` for key types that JWT-SVID does not support, such as Ed25519.
     #[must_use]
     pub const fn for_key(key: &Jwk) -> Option<Self> {
         match key.curve() {
@@ -129,8 +129,8 @@ impl JwsAlgorithm {
     /// Verifies a JWS signature (`r || s` for ECDSA) with the key in `spki`.
     ///
     /// # Errors
-    /// [`JwsError::KeyMismatch`] if the key type does not match the algorithm, or [`JwsError::InvalidSignature`] if the
-    /// signature does not verify.
+    /// Returns [`JwsError::KeyMismatch`] if the key type does not match the algorithm, or
+    /// [`JwsError::InvalidSignature`] if the signature is invalid.
     pub fn verify(self, spki: &[u8], message: &[u8], signature: &[u8]) -> Result<(), JwsError> {
         let mismatch = JwsError::KeyMismatch { algorithm: self };
         let key = Jwk::from_spki(spki).map_err(|_| mismatch)?;

@@ -1,8 +1,8 @@
 //! A JSON parser for untrusted input that detects duplicate member names.
 //!
-//! Parsers that resolve duplicates differently see different documents, so a signature or check on one says nothing
-//! about the other. An object with a duplicate records it and cannot be converted to a plain value. A [`JsonNode`]
-//! never panics, and its recursion is bounded by `serde_json`'s limit of 128 levels.
+//! Parsers that handle duplicates differently can interpret the same input as different documents, which undermines
+//! signatures and other checks. Duplicates are therefore recorded, and an object that contains one cannot be converted
+//! to a plain value. A [`JsonNode`] never panics, and its recursion is bounded by `serde_json`'s limit of 128 levels.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -142,7 +142,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<JsonNode, E> {
-        // JSON has no infinities, and serde_json rejects numbers that would overflow to one.
+        // JSON cannot represent infinity, and serde_json rejects numbers that would overflow to it.
         Ok(Number::from_f64(number).map_or(JsonNode::Null, JsonNode::Number))
     }
 

@@ -1,7 +1,7 @@
 //! Signing keys and signature verification.
 //!
-//! [`verify_signature`] accepts only a [`KeyAlgorithm`] that we also generate a [`SigningKey`] for. `rotation` and the
-//! state machine decide which key is in use.
+//! [`verify_signature`] only accepts a [`KeyAlgorithm`] for which we can also generate a [`SigningKey`]. The active key
+//! is selected by `rotation` and the state machine.
 
 mod signing_key;
 
@@ -66,8 +66,8 @@ impl KeyAlgorithm {
             .find(|kind| parts.has_algorithm(&kind.verification_algorithm().public_key_alg_id()))
     }
 
-    /// Like [`Self::from_spki`], for the key of an upstream CA. RSA keys of every size are [`Self::Rsa2048`], because
-    /// they share its signature algorithm.
+    /// Like [`Self::from_spki`], but for an upstream CA's key. RSA keys of any size map to [`Self::Rsa2048`], because
+    /// they all use the same signature algorithm.
     #[must_use]
     pub fn from_issuer_spki(spki: &[u8]) -> Option<Self> {
         let rsa = Self::Rsa2048.verification_algorithm().public_key_alg_id();

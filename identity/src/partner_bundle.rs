@@ -1,4 +1,4 @@
-//! Parses the bundle that an operator supplies for a federation partner, and recognises when a new one is needed.
+//! Parses an operator-supplied bundle for a federation partner, and detects when a new bundle is needed.
 
 use crate::bundle::document::{SkipReason, SkippedKey};
 use crate::bundle::{Bundle, BundleCertificate};
@@ -8,7 +8,7 @@ use crate::trust_domain::TrustDomain;
 /// Parses PEM certificates or a SPIFFE bundle document, and also returns the unusable keys or PEM blocks.
 ///
 /// # Errors
-/// If the text is in neither format, or has no usable keys.
+/// Fails if the text is in neither format or contains no usable keys.
 pub fn parse_bundle(
     trust_domain: &TrustDomain,
     text: &str,
@@ -40,9 +40,9 @@ pub fn parse_bundle(
     Ok((bundle, skipped.collect()))
 }
 
-/// Returns true if a recorded problem means that retries fail until an operator supplies a new bundle or CA.
+/// Returns true if the recorded problem will persist across retries until an operator supplies a new bundle or CA.
 ///
-/// The state stores problems as text, also those from servers of earlier releases.
+/// Problems are stored in the state as text, and may have been recorded by servers running earlier releases.
 #[must_use]
 pub fn is_trust_problem(problem: &str) -> bool {
     const MARKERS: [&str; 5] = [

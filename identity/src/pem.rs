@@ -1,7 +1,8 @@
 //! PEM encoding and lenient parsing of certificates (RFC 7468).
 //!
-//! Output has 64-character lines and round-trips. The parser tolerates the damage typical of saving, concatenating and
-//! pasting files. It never skips a certificate silently: it either reads it or fails with the line number.
+//! Output uses 64-character lines and round-trips through the parser. The parser tolerates the mangling that commonly
+//! results from saving, concatenating and pasting files. It never skips a certificate silently, and reports the line
+//! number if one cannot be parsed.
 
 use std::borrow::Cow;
 
@@ -140,8 +141,8 @@ pub(crate) fn skipped_blocks(text: &str) -> impl Iterator<Item = (usize, &str)> 
         .filter(|(_, label)| !CERTIFICATE_LABELS.contains(label))
 }
 
-/// Detects a certificate header whose dashes were mangled in copying. The same words in a comment have no dashes at
-/// all.
+/// Detects a certificate header whose dashes were mangled during copy and paste. If the same words appear with no
+/// dashes at all, they are treated as a comment.
 fn has_lost_dashes(before: &str, after: &str) -> bool {
     let rest = after.strip_prefix("BEGIN CERTIFICATE");
     rest.is_some_and(|rest| before.ends_with(DASH) || rest.starts_with(DASH))

@@ -3,7 +3,7 @@
 //! `random_id!` defines a distinct ID type for each kind of resource. An ID is 128 random bits, reveals nothing about
 //! its resource, and has exactly one string form.
 
-/// Defines an ID type. The literal is the message of its parse error. The caller must depend on `hex`.
+/// Defines an ID type. The string literal is used as the parse error message. The calling crate must depend on `hex`.
 #[macro_export]
 macro_rules! random_id {
     ($(#[$doc:meta])* $name:ident, $rule:literal) => {

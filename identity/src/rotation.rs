@@ -12,12 +12,12 @@ use crate::validity::{MIN_CA_TO_SVID_TTL_RATIO, Validity};
 const RENEWALS_PER_LIFETIME_MAX: u32 = 20;
 /// The start of the renewal window, in thousandths of an SVID's lifetime.
 const RENEWAL_EARLIEST_PERMILLE: u64 = 400;
-/// The width of the renewal window. It ends early enough to leave more than half of the lifetime for riding out an
-/// outage of all servers, and starts late enough that a fleet does not renew twice as often as necessary.
+/// Width of the renewal window. The window ends early enough to leave more than half of the lifetime for riding out a
+/// total server outage, and starts late enough that a fleet does not renew twice as often as necessary.
 const RENEWAL_SPREAD_PERMILLE: u64 = 80;
 
-/// Returns when to renew an X.509-SVID: at 40 to 48 % of its lifetime, measured from issuance and excluding the
-/// backdate. `jitter_seed` spreads renewals across the fleet; draw it once per SVID.
+/// Returns when to renew an X.509-SVID, which is at 40 to 48% of its lifetime from issuance, excluding backdating.
+/// `jitter_seed` staggers renewals across the fleet and should be drawn once per SVID.
 #[must_use]
 pub fn renewal_time(validity: Validity, jitter_seed: u64) -> Timestamp {
     renewal_time_between(validity.issue_time(), validity.not_after, jitter_seed)
@@ -25,7 +25,8 @@ pub fn renewal_time(validity: Validity, jitter_seed: u64) -> Timestamp {
 
 /// Returns the renewal time, but no earlier than a twentieth of the lifetime after `received_at` on the local clock.
 ///
-/// If that clock runs fast, every new SVID already looks due. The lower bound prevents a tight renewal loop.
+/// If the local clock runs fast, every new SVID appears to be due for renewal already. The lower bound prevents a tight
+/// renewal loop.
 #[must_use]
 pub fn renewal_time_after_receipt(
     validity: Validity,
@@ -61,15 +62,15 @@ pub fn successor_preparation_time(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, 2)
 }
 
-/// Returns the earliest time at which a fully acknowledged successor may be activated: when a quarter of the active
-/// authority's lifetime remains.
+/// Returns the earliest time at which a fully acknowledged successor may be activated, which is when a quarter of the
+/// active authority's lifetime remains.
 #[must_use]
 pub fn activation_allowed_at(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, 4)
 }
 
-/// Returns when a successor is activated even without all acknowledgements: when a sixth of the active authority's
-/// lifetime remains, which is the maximum TTL of a leaf.
+/// Returns the deadline for activating a successor even if acknowledgements are missing. At that point, a sixth of the
+/// active authority's lifetime remains, which equals the maximum leaf TTL.
 #[must_use]
 pub fn activation_forced_at(active_validity: Validity) -> Timestamp {
     remaining_part(active_validity, MIN_CA_TO_SVID_TTL_RATIO)
@@ -96,7 +97,7 @@ pub enum DueAuthorityStep {
         /// Whether acknowledgements are still missing.
         forced: bool,
     },
-    /// No authority can sign, so create one and activate it immediately.
+    /// No authority is able to sign, so a new one must be created and activated immediately.
     ColdStart,
 }
 

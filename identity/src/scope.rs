@@ -32,7 +32,7 @@ pub enum ScopeError {
     /// It is not a valid SPIFFE ID path.
     #[error(transparent)]
     Path(#[from] SpiffeIdError),
-    /// It is under a path that is reserved for servers, agents and operators.
+    /// The scope is under a path that is reserved for servers, agents and operators.
     #[error("/spire and /mintmark belong to servers, agents and operators")]
     Reserved,
 }

@@ -17,8 +17,8 @@ pub const SELECTOR_VALUE_BYTES_MAX: usize = 4_096;
 /// A set of selectors in canonical order.
 pub type Selectors = BTreeSet<Selector>;
 
-/// An attested property in the form `kind:value`. Clones share the string, because servers hold each selector in
-/// several places.
+/// An attested property in the form `kind:value`. Clones share the underlying string, because servers store each
+/// selector in several places.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Selector(Arc<str>);
 
@@ -109,7 +109,7 @@ impl Selector {
     }
 }
 
-/// Orders by kind, then by value. This differs from string order, in which a hyphen sorts before the colon.
+/// Orders by kind, then by value. This differs from plain string ordering, where a hyphen sorts before the colon.
 impl Ord for Selector {
     fn cmp(&self, other: &Self) -> Ordering {
         let (own, others) = (self.0.as_bytes(), other.0.as_bytes());

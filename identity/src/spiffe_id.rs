@@ -1,8 +1,8 @@
 //! Parsing and construction of SPIFFE IDs.
 //!
-//! A [`SpiffeId`] is `spiffe://`, a trust domain and a path, at most 2048 bytes in total, in the one form that the
-//! specification allows. Nothing is decoded or normalised, so equal identities are equal strings and an ID prints
-//! exactly as it was parsed.
+//! A [`SpiffeId`] consists of `spiffe://`, a trust domain and a path. It is at most 2048 bytes long and must be in the
+//! canonical form required by the specification. No decoding or normalisation is performed, so identities can be
+//! compared as strings and an ID is displayed exactly as it was parsed.
 //!
 //! We deliberately avoid a general URI parser. It would resolve dot segments, drop empty ports and apply
 //! percent-encoding, each of which can turn one identity into another.
@@ -160,7 +160,8 @@ impl SpiffeId {
     /// Builds an ID from path segments. An empty list yields the ID of the trust domain itself.
     ///
     /// # Errors
-    /// If a segment is invalid, for example because it contains a slash, or [`SpiffeIdError::TooLong`].
+    /// Fails if a segment is invalid, for example because it contains a slash. Returns [`SpiffeIdError::TooLong`] if
+    /// the resulting ID is too long.
     pub fn from_segments(
         trust_domain: &TrustDomain,
         segments: &[&str],
@@ -183,7 +184,7 @@ impl SpiffeId {
     /// Builds the identity of an attested node: `/spire/agent/<method>/<tail>`.
     ///
     /// # Errors
-    /// If `method` is not one valid segment, or `tail` is not one or more valid segments.
+    /// Fails unless `method` is a single valid segment and `tail` consists of one or more valid segments.
     pub fn agent_id(
         trust_domain: &TrustDomain,
         method: &str,
@@ -212,7 +213,7 @@ impl SpiffeId {
         Self::from_path(trust_domain, &format!("{ISSUER_PREFIX}{name}"))
     }
 
-    /// Returns the token issuer's name if this is the parent ID of its entries.
+    /// Returns the token issuer's name if this ID is an issuer's parent ID.
     #[must_use]
     pub fn token_issuer(&self) -> Option<&str> {
         let name = self.path().strip_prefix(ISSUER_PREFIX)?;
@@ -238,7 +239,7 @@ impl SpiffeId {
         &self.text
     }
 
-    /// Makes the ID share its allocation for the trust domain name with `trust_domain`, if they are equal.
+    /// Reuses the allocation of `trust_domain` for this ID's trust domain name, if the two are equal.
     #[must_use]
     pub fn with_shared_trust_domain(self, trust_domain: &TrustDomain) -> Self {
         if self.trust_domain != *trust_domain {
@@ -265,7 +266,7 @@ impl SpiffeId {
         self.text.get(path_at..).unwrap_or_default()
     }
 
-    /// Returns true if the ID has a path, as a workload's SVID requires.
+    /// Returns true if the ID has a path, which is required for workload SVIDs.
     #[must_use]
     pub fn has_path(&self) -> bool {
         !self.path().is_empty()
@@ -309,7 +310,7 @@ impl SpiffeId {
             .is_some_and(|below| below.starts_with('/'))
     }
 
-    /// Whether this is the servers' ID of its trust domain.
+    /// Whether this is the SPIFFE ID used by the trust domain's servers.
     #[must_use]
     pub fn is_server(&self) -> bool {
         self.path() == SERVER_PATH
@@ -349,8 +350,8 @@ fn check_segment(segment: &str) -> Result<(), SpiffeIdError> {
     }
 }
 
-// Equality, ordering and hashing use only the string: it determines the trust domain, and `Borrow` requires them to
-// agree with `str`.
+// Equality, ordering and hashing use only the string, because it determines the trust domain and because `Borrow`
+// requires them to be consistent with `str`.
 impl PartialEq for SpiffeId {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text

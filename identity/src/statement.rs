@@ -1,8 +1,8 @@
-//! Statements signed by the trust-domain key, which a node can verify knowing only the key's pin.
+//! Statements signed by the trust-domain key. A node only needs the key's pin to verify them.
 //!
 //! The pin covers both halves of the hybrid key and both signatures must verify, so breaking one algorithm is not
-//! enough. A statement (`mintmark.agent.v1.Statement`) is opaque here. The caller must check its freshness against the
-//! last one that it stored.
+//! enough. This module treats a statement (`mintmark.agent.v1.Statement`) as opaque bytes. The caller must check
+//! freshness by comparing it with the last stored statement.
 
 use sha2::{Digest as _, Sha256};
 
@@ -55,8 +55,8 @@ pub enum StatementError {
     Sign(#[source] KeyError),
 }
 
-/// Computes the pin of a trust-domain key from its certificate: the SHA-256 of the P-256 SubjectPublicKeyInfo followed
-/// by the ML-DSA-65 one.
+/// Computes the pin of a trust-domain key from its certificate. The pin is the SHA-256 of the concatenated P-256 and
+/// ML-DSA-65 SubjectPublicKeyInfo structures, in that order.
 ///
 /// # Errors
 /// [`StatementError::NotHybrid`].
@@ -104,7 +104,7 @@ fn sign(key: &AuthorityKey, message: &[u8]) -> Result<StatementSignatures, State
 /// Verifies that the pinned key signed the encoded `statement`, and returns its parsed DER `certificate`.
 ///
 /// # Errors
-/// If the certificate does not match `key_pin`, or a signature is invalid.
+/// Fails if the certificate does not match `key_pin` or a signature is invalid.
 pub fn verify_trust_statement(
     key_pin: &TrustDomainKeyPin,
     certificate: &[u8],
@@ -118,7 +118,7 @@ pub fn verify_trust_statement(
 /// Verifies that the pinned key signed a backup whose content has this SHA-256.
 ///
 /// # Errors
-/// If the certificate does not match `key_pin`, or a signature is invalid.
+/// Fails if the certificate does not match `key_pin` or a signature is invalid.
 pub fn verify_backup(
     key_pin: &TrustDomainKeyPin,
     certificate: &[u8],

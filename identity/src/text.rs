@@ -50,8 +50,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-/// Describes the first character that web pages and word processors substitute for a space or a quotation mark. This is
-/// for error messages, because the difference is hard to see.
+/// Describes the first look-alike space or quotation mark, as inserted by web pages and word processors. Used in error
+/// messages, because these characters are hard to spot.
 #[must_use]
 pub fn find_lookalike_character(line: &str) -> Option<&'static str> {
     line.chars().find_map(|character| match character {

@@ -258,8 +258,8 @@ pub fn peer_client_config(
     client(clock, Some(identity), trust)
 }
 
-/// Returns a resolver that presents the current SVID to any server that requests a certificate, however that server is
-/// verified. It is for client configurations built elsewhere.
+/// Returns a resolver that presents the current SVID to any server that requests a certificate, regardless of how the
+/// server is verified. Intended for client configurations built elsewhere.
 #[must_use]
 pub fn client_certificate_resolver(identity: Arc<dyn SvidSource>) -> Arc<dyn ResolvesClientCert> {
     Arc::new(CurrentSvid::new(identity))

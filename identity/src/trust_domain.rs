@@ -22,7 +22,7 @@ impl TrustDomain {
     /// Parses a bare name.
     ///
     /// # Errors
-    /// If the name is invalid. Upper case is rejected, not folded (decision A-1).
+    /// Fails if the name is invalid. Uppercase letters are rejected rather than lowercased (decision A-1).
     pub fn parse(name: &str) -> Result<Self, SpiffeIdError> {
         check_name(name)?;
         Ok(Self(Arc::from(name)))
@@ -51,10 +51,10 @@ impl TrustDomain {
         SpiffeId::trust_domain_id(self)
     }
 
-    /// Returns a warning if SPIFFE allows this name but it is not shaped like a DNS name.
+    /// Returns a warning if the name is valid in SPIFFE but does not look like a DNS name.
     ///
-    /// Go's X.509 parser rejects a certificate whose URI host has an empty or malformed label. Operators should learn
-    /// that when they choose the name, not when their mesh fails.
+    /// Go's X.509 parser rejects a certificate whose URI host has an empty or malformed label. Warning when the name is
+    /// chosen avoids mesh failures later.
     #[must_use]
     pub fn dns_like_warning(&self) -> Option<String> {
         let fault = self.0.split('.').find_map(|label| match label {

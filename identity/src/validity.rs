@@ -12,8 +12,8 @@ pub use crate::duration::DurationText;
 /// How far certificates are backdated, so that a relying party with a slightly slow clock accepts them immediately.
 pub const SVID_BACKDATE: Duration = Duration::from_secs(10);
 
-/// Minimum ratio of an authority's TTL to a leaf's. An authority signs until a sixth of its lifetime remains (see
-/// `rotation`), and its last leaves must fit into that remainder.
+/// Minimum ratio of an authority's TTL to a leaf's TTL. An authority stays active until a sixth of its lifetime remains
+/// (see `rotation`), and the last leaves it signs must expire within that time.
 pub const MIN_CA_TO_SVID_TTL_RATIO: u32 = 6;
 
 /// Default TTL of an authority.
@@ -183,7 +183,7 @@ pub enum TtlError {
 }
 
 impl TtlError {
-    /// Returns the message with the key names of the server's configuration file.
+    /// Returns the message, using the key names from the server's configuration file.
     ///
     /// The `Display` text must not change: up to format 4 it is part of the replicated state, which must be identical
     /// on servers of all releases.
@@ -202,7 +202,7 @@ impl TtlError {
     }
 }
 
-/// Returns the longest SVID TTL, in whole seconds, that an authority with this TTL never has to truncate.
+/// Returns the longest SVID TTL, in whole seconds, that an authority with this TTL can always issue without truncation.
 #[must_use]
 pub fn longest_svid_ttl(ca: Duration) -> Duration {
     Duration::from_secs(ca.as_secs() / u64::from(MIN_CA_TO_SVID_TTL_RATIO))
@@ -212,7 +212,7 @@ impl TtlPolicy {
     /// Fills in unset TTLs with defaults, shortened where necessary to fit the configured ones.
     ///
     /// # Errors
-    /// If the configured TTLs are invalid or inconsistent. They are never adjusted.
+    /// Fails if the configured TTLs are invalid or inconsistent. Configured values are never adjusted.
     pub fn resolve(request: RequestedTtls) -> Result<Self, TtlError> {
         let ca = resolve_ca(&request)?;
         let ca_is_default = request.ca.is_none();

@@ -111,8 +111,8 @@ struct EcdsaAnswer {
 
 /// Returns a selector that identifies a certificate by the hash of its TBSCertificate.
 ///
-/// A fingerprint cannot enforce a ban: ECDSA signatures are malleable, so anyone can derive a valid copy of the
-/// certificate with another fingerprint.
+/// Bans cannot rely on fingerprints, because ECDSA signatures are malleable: anyone can derive a valid copy of the
+/// certificate with a different fingerprint.
 ///
 /// # Errors
 /// Never in practice.
@@ -164,7 +164,8 @@ enum KeyKind {
 }
 
 impl KeyKind {
-    /// Returns the algorithms of both agent implementations. SPIRE's agent uses SHA-256 regardless of the curve.
+    /// Returns the signature algorithms used by Mintmark and SPIRE agents. SPIRE's agent uses SHA-256 regardless of the
+    /// curve.
     fn signature_algorithms(self) -> &'static [&'static dyn VerificationAlgorithm] {
         match self {
             Self::P256 => &[&ECDSA_P256_SHA256_ASN1],
@@ -218,7 +219,7 @@ impl<'a> X509PopPublicKey<'a> {
     /// Verifies a node's response to the challenge with this nonce, and returns its signature.
     ///
     /// # Errors
-    /// If the response is malformed or does not prove possession of the key.
+    /// Fails if the response is malformed or does not prove possession of the key.
     pub fn verify_answer(
         &self,
         nonce: &[u8; NONCE_LENGTH],
@@ -253,7 +254,7 @@ impl<'a> X509PopPublicKey<'a> {
 /// Signs a server's challenge with the key of the presented certificate.
 ///
 /// # Errors
-/// If the challenge is malformed, the key type is unsupported, or signing fails.
+/// Fails if the challenge is malformed, the key type is unsupported, or signing fails.
 #[cfg(feature = "tls")]
 pub fn answer_challenge(
     key: &dyn rustls::sign::SigningKey,

@@ -65,7 +65,7 @@ impl AgentAdminService {
             .map_or_else(String::new, |svid| svid.spiffe_id().to_string())
     }
 
-    /// Returns the configured brokers that have no entry, and so can never authenticate.
+    /// Returns the configured brokers that have no entry and therefore cannot authenticate.
     fn unregistered_brokers(&self, state: &AgentState) -> Vec<String> {
         let is_unknown = |id: &&SpiffeId| state.entries.with_spiffe_id(id).is_empty();
         let unknown = self.brokers.iter().filter(is_unknown);

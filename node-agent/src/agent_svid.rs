@@ -4,8 +4,8 @@
 //! - The key for a request is on disk before the request is sent.
 //! - An agent that cannot write to disk keeps its identity, but does not rotate its key.
 //! - An expired SVID is never presented.
-//! - The identity is deleted from memory and disk only if the agent is banned or evicted. Servers that merely do not
-//!   know the agent may have lost their data.
+//! - The identity is deleted from memory and disk only if the agent is banned or evicted. It is kept if the servers
+//!   merely do not recognize the agent, since they may have lost data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -112,7 +112,7 @@ pub struct AgentSvidManager {
     pub last_svid_version: u64,
     /// Signals that servers have seen a newer SVID of this agent.
     pub superseded_svid_watch: SupersededSvidWatch,
-    /// Serial of the SVID whose key was reused for renewal because a new key could not be saved.
+    /// Serial number of the SVID that was renewed with its existing key because a new key could not be saved.
     pub recertified_serial: Option<String>,
     /// Checks a sample of the agent's SVIDs against the audit log.
     pub audit_log_checks: AuditLogCheckQueue,
@@ -133,9 +133,9 @@ enum IdentityStep {
 enum OwnSvidStatus {
     /// Peers accept it.
     Good,
-    /// Its authority is tainted, so it must be renewed at this time.
+    /// The SVID's authority is tainted, so the SVID must be renewed at the given time.
     Tainted(Timestamp),
-    /// Peers reject it, because it expired or its authority left the bundle.
+    /// Peers reject the SVID, because it has expired or its authority was removed from the bundle.
     Refused,
 }
 
@@ -159,7 +159,7 @@ fn next_step(
     }
 }
 
-/// Caps a retry delay, so that a server that recovers before the SVID expires is reached in time.
+/// Caps a retry delay, so that the agent can still renew if a server recovers before the SVID expires.
 fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Duration {
     let end = end.filter(|end| *end > now);
     end.map_or(pause, |end| {
@@ -167,14 +167,14 @@ fn before_it_ends(pause: Duration, end: Option<Timestamp>, now: Timestamp) -> Du
     })
 }
 
-/// Returns the maximum time between checks. A forward clock jump does not wake the agent, and servers reject an expired
-/// SVID.
+/// Returns the maximum time between checks. Periodic checks are needed because a forward clock jump can expire the SVID
+/// without waking the agent, and servers would then reject it.
 fn look_again(identity: Option<&StoredIdentity>) -> Duration {
     identity.map_or(Duration::MAX, |own| own.svid.validity().lifetime() / 20)
 }
 
-/// Completes when the SVID being renewed expires. No server accepts it then, so the agent must stop waiting and resume
-/// with its key.
+/// Completes when the SVID being renewed expires. Servers no longer accept the SVID at that point, so the agent must
+/// stop waiting and resume with its key.
 async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Timestamp) {
     let Some(own) = identity.filter(|_| step == IdentityStep::Renew) else {
         return std::future::pending().await;
@@ -205,7 +205,8 @@ impl AgentSvidManager {
             if let Some(own) = identity.as_ref().filter(|_| !kept) {
                 kept = self.keep(own);
             }
-            // Marked before the bundle is read, so that a change during the step below ends the next wait at once.
+            // Mark the bundle as seen before reading it, so that a change during the step below interrupts the next
+            // wait immediately.
             trust.mark_unchanged();
             let (denied, tainted, standing) = {
                 let state = Arc::clone(&states.borrow_and_update());
@@ -213,7 +214,7 @@ impl AgentSvidManager {
                 let tainted = Arc::clone(&state.tainted_authorities);
                 (state.denial, tainted, standing)
             };
-            // Withdraw an SVID that servers reject, so that its users wait for the next one.
+            // Withdraw an SVID that the servers reject, so that its consumers wait for a new SVID.
             self.show(
                 identity
                     .as_ref()
@@ -240,7 +241,7 @@ impl AgentSvidManager {
                     // Expiry is not a failure: resume immediately instead of renewing.
                     Some(Err(AttemptFailure::SvidExpired)) => continue,
                     Some(Err(failure)) => {
-                        // A timeout says nothing about an earlier refusal, which only a success clears.
+                        // Keep an earlier refusal after a timeout. It is cleared only by a successful attempt.
                         if let Some(reason) = failure.refusal_reason() {
                             self.server_refusal.set(Some(reason));
                         }
@@ -281,7 +282,7 @@ impl AgentSvidManager {
         }
     }
 
-    /// Brings renewal forward if servers reject this SVID because they have seen a newer one.
+    /// Schedules an earlier renewal if the servers reject this SVID as superseded.
     fn sooner_if_superseded(&mut self, step: IdentityStep, now: Timestamp) -> IdentityStep {
         let IdentityStep::Wait(at) = step else {
             self.superseded_svid_watch.reset();
@@ -333,8 +334,8 @@ impl AgentSvidManager {
         wait.min(end).min(Duration::from_secs(60))
     }
 
-    /// Presents or withdraws the SVID. One that appeared expired under a wrong clock is presented again once the clock
-    /// is corrected.
+    /// Presents or withdraws the SVID. An SVID that appeared to be expired because of an incorrect clock is presented
+    /// again once the clock is corrected.
     fn show(&mut self, accepted: Option<&StoredIdentity>) {
         let is_shown = *self.svid_version.borrow() != 0;
         match accepted {
@@ -417,16 +418,16 @@ impl AgentSvidManager {
         };
         tokio::select! {
             biased;
-            // Prefer a response that arrives just as the SVID expires.
+            // If a response arrives just as the SVID expires, prefer the response.
             done = doing => Some(done),
             () = lapsed => Some(Err(AttemptFailure::SvidExpired)),
             () = stop.cancelled() => None,
         }
     }
 
-    /// Fetches a new bundle if the current one is invalid or cannot verify the servers, since authorities may have been
-    /// rotated or revoked while the agent was offline. If the trust-domain key was also replaced, only an operator can
-    /// distinguish the servers from an impostor, and the reason to report is returned.
+    /// Fetches a new bundle if the current bundle is invalid or cannot verify the servers, since authorities may have
+    /// been rotated or revoked while the agent was offline. If the trust-domain key was also replaced, returns the
+    /// reason to report, because only an operator can distinguish the real servers from an impostor.
     async fn ensure_trust(
         &self,
         is_doubtful: bool,

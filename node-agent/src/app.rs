@@ -1,7 +1,7 @@
 //! The agent's lifecycle: start, drain and stop.
 //!
-//! A restarted agent serves from its cache before it contacts a server. All tasks stop with the agent, and a problem
-//! that needs an operator stops it with an error code.
+//! A restarted agent serves from its cache before it contacts a server. All tasks stop when the agent stops. If a
+//! problem requires operator action, the agent exits with an error code.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -165,7 +165,7 @@ impl Agent {
             AgentContext::new(&host, &config, &opened, workload_attestors, watch.clone())?;
         let listeners = Listeners::bind(&host, &config).await?;
         let probes = listeners.probes_address();
-        // The agent is not ready before every part has started.
+        // The agent must not report ready until every component has started.
         let starting = readiness.add_condition("start");
         listeners.serve(&core, &config, &tasks, &watch, &readiness)?;
         let (lock, failure) =

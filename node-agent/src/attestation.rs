@@ -49,7 +49,7 @@ pub trait NodeAttestor: Send + Sync + std::fmt::Debug {
     /// SVID for; bind the response to it with [`mintmark_proto::key_binding::bind`].
     ///
     /// # Errors
-    /// If no response can be produced, or the method does not use challenges.
+    /// Fails if no response can be produced, or if the method does not use challenges.
     async fn answer_challenge(
         &self,
         _challenge: &[u8],

@@ -1,8 +1,8 @@
 //! The SPIFFE Broker API (`spiffe.broker.API`), served on its own socket.
 //!
-//! Each request is authorized (`guard`, `permissions`) before anything is read about the workload that it references,
-//! and is logged with its outcome. A stream ends when its workload does. `local_api` determines the workload's
-//! identities, and the messages are those of `workload_api`.
+//! Each request is authorized (`guard`, `permissions`) before the referenced workload is inspected, and is logged with
+//! its outcome. A stream is closed when its workload exits. `local_api` determines the workload's identities, and the
+//! message types are shared with `workload_api`.
 
 use std::{pin::pin, sync::Arc};
 
@@ -167,7 +167,7 @@ impl BrokerApi {
         Ok(Response::new(self.until_ended(workload, messages)))
     }
 
-    /// Ends a stream when its workload ends, since the broker's connection stays open.
+    /// Closes a stream when its workload exits. This is needed because the broker's connection stays open.
     fn until_ended<M: Send + 'static>(
         &self,
         workload: ResolvedWorkload,

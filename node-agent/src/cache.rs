@@ -1,7 +1,8 @@
-//! The cache: the state that all local APIs serve from, and which entries workloads request.
+//! The agent's cache, which holds the state that all local APIs serve from and tracks which entries workloads have
+//! requested.
 //!
-//! A reader always gets one consistent snapshot. Snapshots share their data, so a change costs
-//! the same whatever the number of entries.
+//! Readers always get a consistent snapshot. Snapshots share their data, so the cost of a change is independent of the
+//! number of entries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +68,7 @@ impl AgentCache {
         StateSubscription::new(self.clone(), selectors)
     }
 
-    /// Changes the state and wakes the watchers. The closure must be short: readers wait.
+    /// Updates the state and wakes the watchers. The closure must be short, because it blocks readers.
     pub fn update<R>(&self, change: impl FnOnce(&mut AgentState) -> R) -> R {
         let Ok(result) = self.try_update(|state| Ok::<R, Infallible>(change(state)));
         result
@@ -86,7 +87,7 @@ impl AgentCache {
             let mut next = AgentState::clone(state);
             let is_changed = result.insert(change(&mut next)).is_ok();
             if is_changed {
-                // Under the write lock, so that no stream sends old data after the change is visible.
+                // Do this under the write lock, so that no stream sends stale data after the change is visible.
                 self.subscriptions.wake_affected(state, &next);
                 *state = Arc::new(next);
             }
@@ -124,8 +125,8 @@ impl AgentCache {
         }
     }
 
-    /// The entries that gained their first stream or lost their last one since the previous call,
-    /// and whether each has a stream now. Includes entries whose stream has already closed again.
+    /// Returns the entries whose first stream opened or last stream closed since the previous call, and whether each
+    /// has a stream now. Includes entries whose stream opened and closed in that time.
     #[must_use]
     pub fn take_request_changes(&self) -> Vec<(EntryId, bool)> {
         let mut counts = self.requests.lock();
@@ -135,7 +136,7 @@ impl AgentCache {
             .collect()
     }
 
-    /// Waits until [`Self::take_request_changes`] may return something. For a single caller.
+    /// Waits until [`Self::take_request_changes`] may have changes to return. Supports only one caller at a time.
     pub async fn wait_for_request_changes(&self) {
         self.requests.waker.wait().await;
     }

@@ -1,10 +1,10 @@
 //! Identifies the caller of a request.
 //!
-//! - A caller on the admin socket is the local administrator.
-//! - Over TCP, the certificate chain must lead to one of the cluster's own authorities that is not currently revoked.
-//!   Rights come from the current state, never from the time of the handshake.
-//! - A chain is verified once per connection and change of authorities, at most once a second if it is rejected, and
-//!   never under the state lock.
+//! - A caller that connects through the admin socket is treated as the local administrator.
+//! - Over TCP, the client certificate must chain to one of the cluster's own unrevoked authorities. Permissions are
+//!   always based on the current state, not on the state at the time of the handshake.
+//! - A chain is verified once per connection, and again whenever the authorities change. A rejected chain is reverified
+//!   at most once per second. Verification never runs while the state lock is held.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +28,9 @@ pub struct ConnectionIdentity {
 
 #[derive(Debug, Clone)]
 enum UnresolvedCaller {
-    /// A caller who is not looked up in the state.
+    /// A caller that does not need to be looked up in the state.
     Caller(Caller),
-    /// The holder of an X.509-SVID that verified, and the address of that holder.
+    /// A caller with a verified X.509-SVID, and the caller's address.
     Svid(Arc<VerifiedX509Svid>, String),
 }
 
@@ -39,7 +39,7 @@ struct CachedIdentity {
     trust: Option<Arc<ClusterAuthorities>>,
     /// Set if verification succeeded.
     svid: Option<Arc<VerifiedX509Svid>>,
-    /// The last rejection and its time. It may be transient if a clock was wrong.
+    /// The most recent rejection and its time. A rejection may be transient if it was caused by an incorrect clock.
     refused: Option<(Caller, Timestamp)>,
 }
 
@@ -61,7 +61,8 @@ impl ConnectionIdentity {
         }
     }
 
-    /// Returns the connection's cached result, if verifying again with the same authorities would give the same one.
+    /// Returns the connection's cached result, provided that reverifying against the same authorities would produce the
+    /// same result.
     #[must_use]
     pub fn cached(info: Option<&ConnectionInfo>, now: Timestamp) -> Option<Self> {
         let info = info?;
@@ -98,7 +99,7 @@ impl ConnectionIdentity {
         }
     }
 
-    /// When the caller's SVID expires. `None` if it presented no valid one.
+    /// When the caller's SVID expires, or `None` if the caller did not present a valid SVID.
     #[must_use]
     pub fn svid_expiry(&self) -> Option<Timestamp> {
         match &self.unresolved_caller {

@@ -1,10 +1,10 @@
-//! Authorization of API calls, decided in one place and denied by default.
+//! Centralized, deny-by-default authorization of API calls.
 //!
-//! Before it reads or changes anything, a method exchanges its caller ([`connection`]) for a [`Permit`] for one
-//! [`Action`]. A permit is not `Clone` and is consumed by the action. Operators read through the permit's
-//! [`ScopedState`], and `apply()` authorizes their changes again with the same role table. Both check the object as it
-//! is stored, not as the request describes it. Conditions that depend on the state at commit time are left to
-//! `apply()`.
+//! Before reading or changing anything, each method must obtain a [`Permit`] that authorizes its caller
+//! ([`connection`]) for a single [`Action`]. A permit is not `Clone` and is consumed by the action. Operators read
+//! through the permit's [`ScopedState`], and `apply()` reauthorizes their changes using the same role table. Both
+//! checks use the stored object rather than the request's description of it. Conditions that depend on the state at
+//! commit time are checked by `apply()`.
 
 #![allow(
     missing_docs,
@@ -46,19 +46,19 @@ pub enum AccessDenied {
         .action.name(), .action.allowed_operator_roles()
     )]
     MissingRole { action: Action, caller: SpiffeId },
-    /// The caller is an operator whose session is not accepted.
+    /// The caller is an operator whose session was rejected.
     #[error("operator {operator} is not accepted")]
     Operator {
         operator: SpiffeId,
         source: OperatorDenial,
     },
-    /// The caller's SVID was valid when it connected, but no longer is.
+    /// The caller's SVID was valid when the connection was established, but is no longer valid.
     #[error("the SVID that authenticated this connection is no longer valid: {problem}")]
     ExpiredSvid { action: Action, problem: String },
     /// The caller's SVID was not issued by an authority that this cluster trusts.
     #[error("the client certificate is not trusted: {problem}")]
     UntrustedSvid { action: Action, problem: String },
-    /// The method is for agents, and this agent's SVID is not accepted.
+    /// The method is restricted to agents, and the calling agent's SVID was rejected.
     #[error("agent {agent} is not accepted")]
     Agent {
         agent: SpiffeId,
@@ -105,7 +105,7 @@ impl AccessDenied {
 /// [`AccessDenied`], which states what the action requires.
 pub fn decide(caller: &Caller, action: Action) -> Result<Permit, AccessDenied> {
     let roles = caller.roles();
-    // The caller acts in the first of the action's roles that it has.
+    // Use the first of the action's allowed roles that the caller has.
     if let Some(role) = action.roles().iter().find(|role| roles.contains(role)) {
         return Ok(Permit::grant(caller, action, *role));
     }

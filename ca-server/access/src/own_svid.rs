@@ -1,4 +1,4 @@
-//! This server's SVIDs for `spiffe://<trust domain>/spire/server`, which it presents to callers.
+//! The SVIDs for `spiffe://<trust domain>/spire/server` that this server presents to callers.
 
 use std::sync::{Arc, PoisonError, RwLock};
 

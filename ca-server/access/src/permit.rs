@@ -1,8 +1,8 @@
 //! The caller of a request, and the permit that authorizes it. The role table is in `roles`.
 //!
-//! A caller's identity comes from a verified X.509-SVID and the replicated state, never from request fields. Only
-//! `decide` creates a permit. A permit is not `Clone`, identifies its actor, and provides the only view of the state
-//! from which responses may be built.
+//! A caller's identity is derived from a verified X.509-SVID and the replicated state, never from request fields. Only
+//! `decide` can create a permit. A permit is not `Clone` and identifies its actor. Responses may be built only from the
+//! view of the state that the permit provides.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::proposer::{ApprovalHeaders, Proposer};
 use mintmark_proto::header::Import;
 use mintmark_state::State;
 
-/// The reason why an agent's SVID is rejected even though it verifies.
+/// The reason for rejecting an agent's SVID that passed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AgentDenial {
     /// The SVID has expired since the connection was established.
@@ -31,7 +31,7 @@ pub enum AgentDenial {
     /// The node was evicted or never attested.
     #[error("it is not attested, or was evicted")]
     NotAttested,
-    /// A newer SVID of the same agent is in use.
+    /// The agent is already using a newer SVID.
     #[error("a newer SVID of this agent is in use")]
     NotActive,
     /// The agent is banned.
@@ -39,7 +39,7 @@ pub enum AgentDenial {
     Banned,
 }
 
-/// The reason why an operator's SVID is rejected even though it verifies.
+/// The reason for rejecting an operator's SVID that passed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperatorDenial {
     /// The operator does not exist, or has not signed in recently.
@@ -70,7 +70,7 @@ pub enum CallerIdentity {
     Local,
     /// The caller presented no certificate.
     Anonymous,
-    /// The caller's SVID verified when the connection was established, but no longer does.
+    /// The caller's SVID passed verification when the connection was established, but now fails it.
     ExpiredSvid(String),
     /// The caller's SVID was not signed by a trusted authority: its issuer was revoked, or is a different CA under the
     /// same root.
@@ -107,7 +107,7 @@ pub struct CallerRights {
     pub agent: Option<Result<Serial, AgentDenial>>,
     /// The granted roles, or the reason why an operator is rejected. `None` until governance is enabled.
     pub roles: Option<Result<ScopedRoles, OperatorDenial>>,
-    /// Whether critical actions go through approval, and can therefore be requested remotely.
+    /// Whether critical actions require approval, and can therefore be requested remotely.
     pub approvals_enabled: bool,
 }
 
@@ -215,7 +215,7 @@ impl Caller {
         roles
     }
 
-    /// Returns the caller as a role holder if a granted role gives it this permission in any scope.
+    /// Returns the caller as a role holder if any of its granted roles includes this permission, in any scope.
     pub(super) fn role_holder(&self, permission: Permission) -> Option<RoleHolder> {
         let CallerIdentity::Svid {
             id,
@@ -390,14 +390,15 @@ impl Permit {
         Self { actor, ..self }
     }
 
-    /// Returns true if the permit rests on a granted role, which may have just been revoked.
+    /// Returns true if the permit is based on a granted role. The role may have been revoked since the permit was
+    /// issued.
     #[must_use]
     pub fn is_granted_by_role(&self) -> bool {
         matches!(self.permit_basis, PermitBasis::Roles(_))
     }
 
-    /// Returns the caller's view of the state. Roles are read from the same state, so a role that has ended since the
-    /// permit was issued reveals nothing.
+    /// Returns the caller's view of the state. Roles are read from the same state, so a role that has expired or been
+    /// revoked since the permit was issued grants no visibility.
     #[must_use]
     pub fn view<'a>(&self, state: &'a State) -> ScopedState<'a> {
         ScopedState::new(state, self.permitted_scopes(state, Permission::Read))

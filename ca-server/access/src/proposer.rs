@@ -1,4 +1,4 @@
-//! The actor of a command together with the approval metadata of the RPC that causes it.
+//! The actor of a command, together with the approval metadata of the originating RPC.
 
 use mintmark_proto::mintmark::raft::v1::Actor;
 
@@ -13,8 +13,8 @@ pub struct ApprovalHeaders {
     pub emergency: bool,
 }
 
-/// Proposes commands. Handlers get one from [`Permit::proposer`](crate::Permit::proposer), so a command that turns out
-/// to need approval always has the caller's metadata.
+/// Proposes commands. Handlers obtain a proposer from [`Permit::proposer`](crate::Permit::proposer), so any command
+/// that requires approval always carries the caller's metadata.
 #[derive(Debug, Clone)]
 pub struct Proposer {
     pub actor: Actor,
@@ -22,7 +22,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the proposer of a server's own commands, which never need approval.
+    /// Creates a proposer for the server's own commands, which never require approval.
     #[must_use]
     pub fn server(node_id: u64) -> Self {
         Self {

@@ -1,7 +1,8 @@
 //! The input and output of the site policy, and its evaluator.
 //!
 //! The policy runs in a child process (`mintmark policy evaluate`) with time and memory limits, so a faulty policy can
-//! deny an action but never stop a server. `event` builds its input, and the server enforces the verdict.
+//! deny an action but cannot take down a server. `event` builds the policy's input, and the server enforces the
+//! verdict.
 
 mod event;
 
@@ -17,7 +18,7 @@ use tokio::sync::Semaphore;
 
 pub use self::event::{PolicyEvent, governed_actions};
 
-/// The running executable, even after an upgrade has replaced its file.
+/// Path of the running executable. It remains valid even after an upgrade has replaced the file.
 pub const CURRENT_EXECUTABLE_PATH: &str = "/proc/self/exe";
 /// Wall-clock timeout, generous enough for a busy host. The child process limits its own CPU time.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,14 +38,14 @@ pub struct PolicyQuery {
 pub struct PolicyVerdict {
     /// The reasons for denial; empty if the event is allowed.
     pub deny: Vec<String>,
-    /// The number of approvals that the policy requires, apart from the cluster's own rule.
+    /// The number of approvals that the policy requires, independently of the cluster's own approval rule.
     pub approvals: u32,
     /// The error if evaluation failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// The mistakes in a policy that can be loaded. Each starts with its line number, if it has one.
+/// Problems found in a policy that loads successfully. Each message starts with a line number, where available.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyReview {
     /// Calls that fail whenever they are evaluated.
@@ -56,8 +57,8 @@ pub struct PolicyReview {
 }
 
 impl PolicyReview {
-    /// Explains why a cluster in this format must not use the policy. Before format 7, a server of release 0.3 may
-    /// still run, or run again after a rollback.
+    /// Returns the reason why a cluster using this format must reject the policy. Before format 7, a server may still
+    /// be running release 0.3, or may be rolled back to it.
     #[must_use]
     pub fn rejection(&self, format: u32) -> Option<String> {
         if !self.errors.is_empty() {
@@ -90,7 +91,8 @@ impl PolicyEvaluator {
         }
     }
 
-    /// Looks for mistakes in a policy. Only new policies are reviewed, so a stored one is evaluated as it always was.
+    /// Checks a policy for mistakes. Only new policies are reviewed, so the evaluation of stored policies is
+    /// unaffected.
     ///
     /// # Errors
     /// If the policy cannot be loaded, or fails even for an empty event.

@@ -1,8 +1,8 @@
 //! Checks whether the verified SVID (`connection`) of an agent or operator is still accepted.
 //!
-//! An agent may use its latest SVID, and also the previous one until it has presented the latest. Neither is accepted
-//! after it expires, or after the agent is banned or evicted. An operator is accepted until the session ends or the
-//! operator is suspended. Issuance intents are checked separately by `apply()`.
+//! An agent may use its latest SVID. It may also use its previous SVID until it first presents the latest. Neither SVID
+//! is accepted after it expires, or after the agent is banned or evicted. An operator is accepted until the session
+//! ends or the operator is suspended. Issuance intents are checked separately by `apply()`.
 
 use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_identity::clock::Timestamp;
@@ -44,8 +44,8 @@ pub fn check_agent_svid(
     }
 }
 
-/// Returns the granted roles of an SVID's holder, or `None` until governance is enabled. `key_sha256` is the hash of an
-/// operator's key, which excludes SVIDs from earlier sessions.
+/// Returns the roles granted to an SVID's holder, or `None` if governance is not enabled. `key_sha256` is the hash of
+/// the operator's key, and is used to reject SVIDs from earlier sessions.
 ///
 /// # Errors
 /// The reason why an operator is rejected.

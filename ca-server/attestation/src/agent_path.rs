@@ -1,8 +1,8 @@
 //! Templates for the paths of agent IDs, such as `/x509pop/{{ .Fingerprint }}`.
 //!
-//! A value fills at most one segment. It is rejected if it contains a character that is invalid in a SPIFFE ID, and is
-//! never escaped, truncated or normalised. A segment has at most one variable, so different values never yield the same
-//! path.
+//! A substituted value never spans more than one path segment. Values that contain characters not allowed in a SPIFFE
+//! ID are rejected, and are never escaped, truncated or normalised. Each segment contains at most one variable, so
+//! different values never produce the same path.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -26,7 +26,7 @@ pub enum TemplateError {
         /// Names that the template may use.
         known_names: String,
     },
-    /// A segment has more than one variable, so their values could be ambiguous.
+    /// A segment contains more than one variable, which could make the path ambiguous.
     #[error("{0:?} has more than one variable; separate them with /")]
     AmbiguousValues(String),
     /// A segment is not valid in a SPIFFE ID.
@@ -42,7 +42,7 @@ struct Segment {
     after: String,
 }
 
-/// The template for the agent paths of one attestation method.
+/// The agent path template for an attestation method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentPathTemplate {
     method: &'static str,

@@ -1,7 +1,7 @@
 //! Node attestation by IAM role, for nodes without an instance identity document, such as ECS tasks.
 //!
-//! STS names the role and its session. The session tells nodes apart, but is chosen by the caller that assumed the
-//! role, so it is no selector.
+//! STS reports the role and the session name. The session name distinguishes nodes, but it is chosen by the caller that
+//! assumed the role, so it is not used as a selector.
 
 pub(crate) mod caller;
 
@@ -139,7 +139,7 @@ impl NodeAttestor for Attestor {
         let caller = self.verifier.verify(&self.settings.region, node).await?;
         let allowed = Arn::parse(&caller.arn).and_then(|arn| {
             let (name, session) = arn.role_session()?;
-            // A session's ARN omits the role's path, and a role's name is unique in its account.
+            // A session ARN omits the role's path, but role names are unique within an account.
             let is_same = |role: Arn<'_>| (role.account, role.name()) == (arn.account, name);
             let mut roles = self.settings.roles.iter();
             let role = roles.find(|role| Arn::parse(role).is_some_and(is_same))?;

@@ -1,8 +1,9 @@
 //! Node attestation with the instance identity document of an EC2 instance.
 //!
-//! The document never changes or expires, so alone it is accepted once per instance. Our agent also signs a challenge with
-//! the instance identity role, which only that instance holds, and can then attest at any time. No AWS API is called
-//! before the document is verified and its account is allowed.
+//! The document never changes or expires, so on its own it is accepted only once per instance. The Mintmark agent also
+//! signs a challenge using the instance identity role, which is available only to that instance, and can therefore
+//! attest at any time. No AWS API is called until the document has been verified and its account is confirmed to be
+//! allowed.
 
 mod account;
 pub mod document;
@@ -28,7 +29,7 @@ use crate::{AttestingNode, NodeAttestor, NodeEvidence, PRUNE_INTERVAL, Verified,
 
 /// The name of this method, as in SPIRE.
 pub const METHOD: &str = "aws_iid";
-/// No customer can create a role of this name, because IAM does not allow the colon.
+/// Customers cannot create a role with this name, because IAM does not allow colons in role names.
 const INSTANCE_IDENTITY_ROLE: &str = "aws:ec2-instance";
 const ROOT_ATTACHMENT_GAP_MAX: Duration = Duration::from_secs(60);
 
@@ -59,7 +60,7 @@ impl Attestor {
         }
     }
 
-    /// Tries the calls that attestation needs, in this server's own region, for `doctor`.
+    /// Tests the API calls required for attestation in this server's own region. Used by `doctor`.
     ///
     /// # Errors
     /// A description of the first failure.
@@ -82,7 +83,7 @@ impl Attestor {
         Ok(())
     }
 
-    /// Returns the signature with which the node has proved that it is this instance.
+    /// Challenges the node to prove that it is this instance, and returns the resulting signature.
     async fn challenge(
         &self,
         document: &Document,
@@ -130,8 +131,8 @@ impl Attestor {
                 "EC2 reports {id} as {state}: only a running instance can attest"
             )));
         }
-        // A root volume that was attached later may come from elsewhere. A signed challenge proves the instance itself,
-        // and must still work after the volume has been replaced.
+        // A root volume that was attached after launch may have come from another instance. A signed challenge
+        // authenticates the instance directly, so it must be accepted even if the volume has been replaced.
         let gap = instance.root_attachment_gap;
         let has_original_volume = gap.is_some_and(|gap| gap <= ROOT_ATTACHMENT_GAP_MAX);
         if is_fresh || has_original_volume || self.settings.table.skip_block_device {
@@ -182,7 +183,7 @@ impl NodeAttestor for Attestor {
                 .verifier
                 .limited(node.rate_limit_address(), describing)
                 .await;
-            // A new instance may be missing for a while, because EC2 is eventually consistent.
+            // A new instance may not be listed immediately, because the EC2 API is eventually consistent.
             let (instance, roles) = described.map_err(|error| unconfirmed(&error))?.ok_or_else(
                 || {
                     VerifierUnavailable(format!(
@@ -227,7 +228,7 @@ impl NodeAttestor for Attestor {
             else {
                 continue;
             };
-            // One unreachable account must not keep the others from being pruned.
+            // An unreachable account must not prevent pruning in the other accounts.
             match Box::pin(account.terminated(&region, &ids)).await {
                 Ok(ids) => {
                     terminated.extend(ids.iter().map(|id| format!("{account_id}/{region}/{id}")))

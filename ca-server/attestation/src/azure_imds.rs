@@ -1,8 +1,9 @@
 //! Node attestation with the attested document of an Azure VM.
 //!
-//! The document signs the subscription, the VM ID and a nonce. SPIRE's agent uses the challenge as the nonce, which does
-//! not bind its key, so it counts only once per VM. Mintmark's agent derives the nonce from the challenge and its key.
-//! The tenant comes from the configuration and every other selector from Resource Manager, never from the agent.
+//! The document's signature covers the subscription, the VM ID and a nonce. The SPIRE agent uses the challenge as the
+//! nonce, which does not bind the document to the agent's key, so its documents are accepted only once per VM. The
+//! Mintmark agent derives the nonce from both the challenge and its key. The tenant is taken from the configuration and
+//! all other selectors from Resource Manager, never from the agent.
 
 mod document;
 mod settings;
@@ -235,7 +236,7 @@ impl NodeAttestor for Attestor {
                 Err(error) => failure = Some(api_unavailable(&error)),
             }
         }
-        // One failing subscription must not block the others. The next round reports it.
+        // A failure in one subscription must not block the others. The failure is reported in the next round.
         failure
             .filter(|_| terminated.is_empty())
             .map_or(Ok(terminated), Err)

@@ -1,6 +1,7 @@
-//! Limits the calls to a cloud that nodes cause, in number and in time.
+//! Limits the number and duration of the cloud API calls that nodes can trigger.
 //!
-//! A CA rotation makes every agent attest at once, and some calls are made for nodes that are not yet authenticated.
+//! A CA rotation causes all agents to attest at once, and some calls are made on behalf of nodes that are not yet
+//! authenticated.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use mintmark_cloud::CloudError;
 
 use crate::k8s_psat::review_slots::ReviewSlots;
 
-/// Includes queueing. An attestation has up to two such steps, and may take 15 s.
+/// Timeout for one step, including time spent queued. An attestation has up to two steps and must complete within 15 s.
 const STEP_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Debug)]
@@ -67,7 +68,8 @@ pub(crate) mod testing {
             })
         }
 
-        /// Attests many nodes at once from one address. Few may reach the service, and none may be refused.
+        /// Attests many nodes concurrently from one address, and asserts that only a few calls reach the service and
+        /// that no node is rejected.
         pub(crate) async fn assert_calls_are_limited<T, F>(&self, attest: impl Fn(usize) -> F)
         where
             F: Future<Output = Result<T, AttestationError>>,

@@ -1,4 +1,4 @@
-//! Attestation by a key that the configuration names: the example in `docs/extending.md`.
+//! Attestation using a key listed in the configuration. This is the example from `docs/extending.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

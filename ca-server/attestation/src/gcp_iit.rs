@@ -1,8 +1,9 @@
 //! Node attestation with the instance identity token of a Compute Engine VM.
 //!
-//! SPIRE's agent sends a token with a fixed audience, which any recipient can replay, so it counts only once per
-//! instance. Mintmark's agent answers a challenge with a token whose audience covers the challenge and its key. Google
-//! signs tokens for all customers with the same keys, so the project must be on the allow-list.
+//! The SPIRE agent sends a token with a fixed audience. Any recipient can replay this token, so it is accepted only
+//! once per instance. The Mintmark agent responds to a challenge with a token whose audience is bound to the challenge
+//! and the agent's key. Google signs tokens for all customers with the same keys, so the project must be on the
+//! allow-list.
 
 mod settings;
 
@@ -288,7 +289,7 @@ impl NodeAttestor for Attestor {
             .collect();
         let (mut terminated, mut failure) = (Vec::new(), None);
         for project in instances.chunk_by(|a, b| a.project() == b.project()) {
-            // The server may have lost access to a project that is no longer allowed.
+            // Skip projects that are no longer allowed, since the server may have lost access to them.
             if !project
                 .iter()
                 .all(|one| self.settings.projects.contains(one.project()))
@@ -300,7 +301,7 @@ impl NodeAttestor for Attestor {
                 Err(error) => failure = Some(api_unavailable(&error)),
             }
         }
-        // One failing project must not block the others. The next round reports it.
+        // A failure in one project must not block the others. The failure is reported in the next round.
         failure
             .filter(|_| terminated.is_empty())
             .map_or(Ok(terminated), Err)

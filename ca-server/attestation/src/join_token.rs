@@ -1,8 +1,8 @@
-//! Attestation by join token: the first node to present the token gets its identity.
+//! Attestation by join token. The first node to present a token receives the identity associated with it.
 //!
 //! Tokens are looked up only by hash. As in SPIRE, the agent's SPIFFE ID contains the token itself. `apply()` checks
-//! that the token exists and is still valid and records which key consumed it, so exactly one of two agents with the
-//! same token succeeds. Tokens are created in `ca_server::api::agent`.
+//! that the token exists and is still valid, and records which key consumed it, so if two agents present the same
+//! token, exactly one succeeds. Tokens are created in `ca_server::api::agent`.
 
 use async_trait::async_trait;
 use mintmark_identity::selector::{Selector, Selectors};
@@ -14,7 +14,7 @@ use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verifie
 
 /// The name of this method, which is also part of its agents' SPIFFE IDs.
 pub const METHOD: &str = "join_token";
-/// The kind of the selector that holds the agent's own ID. Node aliases created with a token match on it.
+/// The type of the selector that contains the agent's own ID. Node aliases created with a token match on this selector.
 pub const SPIFFE_ID_SELECTOR: &str = "spiffe_id";
 /// Maximum length of a token, which becomes a SPIFFE ID path segment. Longer tokens are rejected before hashing.
 const TOKEN_MAX: usize = 255;
@@ -47,7 +47,8 @@ pub fn token_sha256(token: &[u8]) -> [u8; 32] {
 /// Shorter tokens were chosen by an operator and may be guessable.
 const UNGUESSABLE_LENGTH_MIN: usize = 32;
 
-/// Returns the token hash of a payload that may be a join token, but only if it is long enough to be unguessable.
+/// Returns the token hash of a payload that could be a join token, provided that the payload is long enough to be
+/// unguessable.
 #[must_use]
 pub fn hash_if_join_token(payload: &[u8]) -> Option<[u8; 32]> {
     let lengths = UNGUESSABLE_LENGTH_MIN..=TOKEN_MAX;

@@ -1,8 +1,8 @@
 //! Kubernetes node attestation with the projected service account token of the agent's pod.
 //!
-//! The cluster's API server reviews the token, and the service account, pod and node are all taken from its responses.
-//! The node supplies only the cluster's name, and each API server has exactly one name. A slow API server delays only
-//! the nodes of its own cluster.
+//! The cluster's API server reviews the token, and the service account, pod and node are all taken from the API
+//! server's responses. The node supplies only the cluster name, and each API server is configured under exactly one
+//! name. A slow API server delays only the nodes in its own cluster.
 
 mod claims;
 pub mod objects;
@@ -33,13 +33,14 @@ use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verifie
 
 /// The name of this method, as in SPIRE.
 pub const METHOD: &str = "k8s_psat";
-/// Maximum number of concurrent token reviews per cluster. Further nodes wait.
+/// Maximum number of concurrent token reviews per cluster. Additional requests are queued.
 const CONCURRENT_REVIEWS_MAX: usize = 32;
-/// Maximum per source address, so that a flood of invalid tokens from one address leaves capacity for others.
+/// Maximum number of concurrent reviews per source address, so that a flood of invalid tokens from one address cannot
+/// starve other nodes.
 const REVIEWS_PER_ADDRESS_MAX: usize = CONCURRENT_REVIEWS_MAX / 2;
 /// Timeout for all API calls of one attestation, including queueing. An agent abandons its call after 20 s.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum length of a token in bytes. Kubernetes tokens have about 1,200.
+/// Maximum token length in bytes. Kubernetes tokens are about 1,200 bytes long.
 const TOKEN_MAX: usize = 16 * 1024;
 
 /// The clusters that admins connect while the server runs.
@@ -51,7 +52,7 @@ pub trait ConnectedClusters: Send + Sync + Debug {
     fn find(&self, name: &str) -> Option<(ClusterSettings, KubernetesClient)>;
 }
 
-/// Attests the nodes of the configured and the connected Kubernetes clusters.
+/// Attests nodes in both statically configured and connected Kubernetes clusters.
 #[derive(Debug)]
 pub struct K8sPsatAttestor {
     configured: Vec<KubernetesCluster>,
@@ -233,7 +234,7 @@ impl KubernetesCluster {
         ))
     }
 
-    /// Logs the full error and returns only a summary, because the error may name files and the caller is
+    /// Logs the full error and returns only a summary, because the error may contain file paths and the caller is
     /// unauthenticated.
     fn unasked(&self, error: &KubernetesError) -> AttestationError {
         let cluster = &self.settings.name;

@@ -3,7 +3,7 @@
 //! An attestor returns its findings as [`Verified`], which only this crate can construct. A node's identity is derived
 //! from verified evidence, never from its own claims. Single-use evidence is consumed by `apply()`.
 //!
-//! The attestors are listed in `registry`. The RPCs are in `ca_server::api`, and the records of attested nodes in
+//! The attestors are listed in `registry`. The RPCs are in `ca_server::api`, and the records of attested nodes are in
 //! `mintmark_state::agents`.
 
 #![allow(
@@ -41,11 +41,11 @@ use mintmark_identity::trust_domain::TrustDomain;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-/// How long an agent that can re-attest may obtain SVIDs with its key alone while its evidence cannot be verified. This
-/// rides out an API outage, but limits how long a stolen key is useful.
+/// Grace period during which a re-attestable agent can obtain SVIDs using only its key if its evidence cannot be
+/// verified. This tolerates API outages while limiting how long a stolen key is useful.
 pub const DEFAULT_MAX_TIME_WITHOUT_REATTESTATION: Duration = Duration::from_secs(6 * 3600);
 
-/// How often the leader asks a cloud which machines are terminated, if that is configured.
+/// How often the leader polls the cloud provider for terminated instances, if pruning is configured.
 pub const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum number of instances in one call of [`NodeAttestor::terminated`].
@@ -57,17 +57,17 @@ pub type ConfigFaultReporter<'a> = dyn FnMut(&'static str, String) + 'a;
 /// A node attestation method. `docs/extending.md` explains how to add one.
 #[async_trait]
 pub trait NodeAttestor: Send + Sync + Debug {
-    /// The method's name. It is the `type` on the wire, the kind of its selectors and the first part of its agents'
+    /// The method's name. It is used as the `type` on the wire, as the selector kind, and as the first part of agent ID
     /// paths.
     fn method(&self) -> &'static str;
 
-    /// How long after an attestation an agent may obtain SVIDs with its key alone while its evidence cannot be
-    /// verified.
+    /// Grace period after an attestation during which an agent can obtain SVIDs using only its key if its evidence
+    /// cannot be verified.
     fn max_time_without_reattestation(&self) -> Duration {
         DEFAULT_MAX_TIME_WITHOUT_REATTESTATION
     }
 
-    /// Verifies a node's payload, challenging the node as often as needed.
+    /// Verifies a node's payload, sending the node as many challenges as needed.
     ///
     /// # Errors
     /// If the node fails to prove its identity.
@@ -78,13 +78,13 @@ pub trait NodeAttestor: Send + Sync + Debug {
         node: &mut dyn AttestingNode,
     ) -> Result<Verified<NodeEvidence>, AttestationError>;
 
-    /// How often to look for terminated machines and evict their agents. `None` if that is not configured.
+    /// How often to check for terminated instances and evict their agents, or `None` if pruning is not configured.
     fn prune_interval(&self) -> Option<Duration> {
         None
     }
 
-    /// Returns those of these [instances](NodeEvidence::instance) that the cloud reports as terminated. An instance
-    /// that is merely missing from an answer is not terminated, because the answer may be partial.
+    /// Returns the subset of the given [instances](NodeEvidence::instance) that the cloud reports as terminated. An
+    /// instance that is merely absent from the response does not count, because the response may be partial.
     ///
     /// # Errors
     /// If the cloud does not answer.
@@ -96,8 +96,8 @@ pub trait NodeAttestor: Send + Sync + Debug {
 /// The node that is being attested.
 #[async_trait]
 pub trait AttestingNode: Send {
-    /// The address under which unauthenticated callers are rate-limited, so that load from one address does not lock
-    /// out others.
+    /// The address used as the rate-limiting key for unauthenticated callers, so that load from one address does not
+    /// lock out other addresses.
     fn rate_limit_address(&self) -> &str;
 
     /// The SHA-256 of the public key that the agent requests an SVID for. Bind evidence to it with
@@ -107,11 +107,11 @@ pub trait AttestingNode: Send {
     /// Sends a challenge and waits for the response.
     ///
     /// # Errors
-    /// If the response is missing, unexpected or too large, or the node has been challenged too often.
+    /// Fails if the response is missing, unexpected or too large, or if the challenge limit is exceeded.
     async fn challenge(&mut self, challenge: Vec<u8>) -> Result<Vec<u8>, AttestationError>;
 }
 
-/// Verified evidence. Only the attestor that verified it can construct this.
+/// Verified evidence. Only the attestor that performed the verification can construct this type.
 #[derive(Debug)]
 pub struct Verified<E>(E);
 
@@ -134,10 +134,10 @@ pub struct NodeEvidence {
     pub method: &'static str,
     /// Whether the node can attest again with evidence of the same kind.
     pub can_reattest: bool,
-    /// Hash of a join token to consume; `None` for other kinds.
+    /// Hash of the join token to consume, or `None` for other kinds of evidence.
     pub join_token_sha256: Option<[u8; 32]>,
-    /// The cloud VM, named from signed data alone and independently of any path template. Text after a `#` is not part
-    /// of the name, but is passed to [`NodeAttestor::terminated`].
+    /// The name of the cloud VM, derived only from signed data and independent of any path template. Text after a `#`
+    /// is not part of the name, but is passed to [`NodeAttestor::terminated`].
     pub instance: Option<String>,
     /// Hash of a TPM's endorsement key, which must be enrolled.
     pub ek_sha256: Option<[u8; 32]>,
@@ -148,8 +148,8 @@ pub struct NodeEvidence {
 impl Verified<NodeEvidence> {
     /// Creates the result for a node that can re-attest with the same evidence.
     ///
-    /// `secret` is the unguessable part of the evidence. Its hash goes into the audit log, so that a holder of the
-    /// evidence can trace where it was used.
+    /// `secret` is the unguessable part of the evidence. Its hash is recorded in the audit log, so that anyone who has
+    /// the evidence can trace where it was used.
     fn repeatable(
         method: &'static str,
         agent_id: SpiffeId,
@@ -173,8 +173,8 @@ impl Verified<NodeEvidence> {
         })
     }
 
-    /// Creates the result for a VM whose evidence covers a challenge and the agent's key. It can attest again at any
-    /// time.
+    /// Creates the result for a VM whose evidence is bound to a challenge and to the agent's key. The VM can re-attest
+    /// at any time.
     fn fresh(
         method: &'static str,
         agent_id: SpiffeId,
@@ -231,10 +231,10 @@ pub enum AttestationError {
     },
     #[error("the evidence is malformed: {0}")]
     Malformed(&'static str),
-    /// The evidence was rejected. The message includes a next step.
+    /// The evidence was rejected. The message suggests how to resolve the problem.
     #[error("{0}")]
     Refused(String),
-    /// The service that verifies the evidence is unavailable. The message includes a next step.
+    /// The service that verifies the evidence is unavailable. The message suggests how to resolve the problem.
     #[error("{0}")]
     VerifierUnavailable(String),
 }

@@ -1,8 +1,8 @@
 //! Verifies the sign-ins of users and tools.
 //!
-//! A sign-in yields only selectors; grants determine what they allow. Limits are checked before any cryptography, and
-//! secrets are never logged. The RPCs are in `ca_server::api::sign_in`, and `apply()` decides whether the operator may
-//! sign in at all.
+//! Signing in produces only selectors, and grants determine the resulting permissions. Limits are checked before any
+//! cryptographic operation, and secrets are never logged. The RPCs are in `ca_server::api::sign_in`, and `apply()`
+//! decides whether the operator is allowed to sign in.
 
 pub mod api_key;
 pub mod nonce;
@@ -54,7 +54,7 @@ pub enum SignInError {
 }
 
 impl SignInError {
-    /// Returns true if the caller presented invalid credentials, which must be logged.
+    /// Returns true if the caller presented invalid credentials. These failures must be logged.
     #[must_use]
     pub const fn is_caller_fault(&self) -> bool {
         !matches!(
@@ -64,7 +64,7 @@ impl SignInError {
     }
 }
 
-/// Builds a sign-in selector. Dropping an invalid one is harmless, because no grant can contain it.
+/// Builds a sign-in selector. An invalid selector can safely be dropped, because it cannot appear in any grant.
 fn selector(kind: &str, parts: &[&str]) -> Option<Selector> {
     Selector::new(kind, parts.join(":")).ok()
 }

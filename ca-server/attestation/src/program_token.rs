@@ -1,8 +1,8 @@
 //! Verifies externally issued workload tokens, such as those of CI jobs and Kubernetes service accounts.
 //!
-//! Only issuers that an admin has added are trusted, each for its configured audience. The location of their keys is
-//! never taken from a token. A token yields only selectors; entries determine what they allow. `apply()` detects
-//! replays, and the rules for issuers are in `mintmark_governance::token_issuer`.
+//! Only issuers added by an admin are trusted, and only for their configured audience. The location of an issuer's keys
+//! is never taken from a token. A token produces only selectors, and entries determine which identities it can obtain.
+//! `apply()` detects replays. The rules for issuers are in `mintmark_governance::token_issuer`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -67,7 +67,7 @@ pub struct ProgramTokenEvidence {
     pub selectors: Selectors,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
-    /// Covers only the signed part, so altering the signature does not make a used token look new.
+    /// Hash of only the signed part of the token, so that altering the signature cannot bypass replay detection.
     pub token_sha256: [u8; 32],
     /// Its `jti`, if it has one.
     pub token_id: String,

@@ -1,7 +1,7 @@
-//! The registry of a server's attestors, and the only place that lists them all.
+//! The registry of a server's attestors. This is the only place where all attestors are listed.
 //!
-//! `join_token` is always enabled, and every other attestor only if it is configured, or for `k8s_psat`, a cluster is connected. Each attestor's module interprets
-//! its own settings.
+//! `join_token` is always enabled. Other attestors are enabled only if they are configured, except that `k8s_psat` is
+//! also enabled when a cluster is connected. Each attestor's module interprets its own settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub struct RawAttestation {
     pub tpm: Option<tpm::RawSettings>,
 }
 
-/// Deserializes an empty section, which is `null` in YAML, as present.
+/// Treats an empty section (`null` in YAML) as present.
 fn present<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -93,7 +93,8 @@ impl RawAttestation {
 #[derive(Debug, Clone)]
 pub struct Attestors {
     all: Arc<[Box<dyn NodeAttestor>]>,
-    /// Set if `k8s_psat` has no other clusters, and so is disabled until one is connected.
+    /// Set if `k8s_psat` has no statically configured clusters, in which case it is disabled until a cluster is
+    /// connected.
     only_clusters: Option<Arc<dyn ConnectedClusters>>,
 }
 
@@ -146,7 +147,7 @@ impl Attestors {
         }
     }
 
-    /// Returns how long after attesting with this method an agent may obtain SVIDs with its key alone. It is zero if
+    /// Returns how long an agent that attested with this method can obtain SVIDs using only its key. Returns zero if
     /// the method has been removed from the configuration.
     #[must_use]
     pub fn max_time_without_reattestation(&self, method: &str) -> Duration {

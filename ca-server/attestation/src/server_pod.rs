@@ -1,7 +1,7 @@
 //! Verifies that a joining server is a pod of the cluster's StatefulSet.
 //!
-//! The Kubernetes API reviews the token and identifies its pod and that pod's owner. A pod that is being scaled away is
-//! rejected. `ca-server` decides whether servers may join in this way.
+//! The Kubernetes API reviews the token and reports the token's pod and the pod's owner. A pod that is being removed by
+//! a scale-down is rejected. `ca-server` determines whether this join method is allowed.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::k8s_psat::objects::{
 };
 use crate::{AttestationError, Verified};
 
-/// The audience of these tokens. No other service accepts it.
+/// The audience of server pod tokens. No other service accepts this audience.
 pub const SERVER_TOKEN_AUDIENCE: &str = "mintmark-server";
 /// Timeout for all API calls about one token.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum length of a token in bytes. Kubernetes tokens have about 1,200.
+/// Maximum token length in bytes. Kubernetes tokens are typically about 1,200 bytes long.
 const TOKEN_MAX: usize = 16 * 1024;
 
 /// The pod that a verified token belongs to.
@@ -40,7 +40,7 @@ pub struct ServerPodVerifier {
     stateful_set: String,
 }
 
-/// Returns the StatefulSet's replica count. The ordinals of its pods are below this number.
+/// Returns the StatefulSet's replica count. Pod ordinals are less than this number.
 ///
 /// # Errors
 /// If the Kubernetes API call fails.
@@ -77,7 +77,7 @@ impl ServerPodVerifier {
     /// Verifies a token.
     ///
     /// # Errors
-    /// If it does not belong to a current pod of the StatefulSet, or the API is unavailable.
+    /// Fails if the token does not belong to a current pod of the StatefulSet, or if the API is unavailable.
     pub async fn verify(
         &self,
         token: &str,
@@ -103,7 +103,8 @@ impl ServerPodVerifier {
         };
         let review = self.api.create::<Review>(TOKEN_REVIEWS_PATH, &request);
         let review = review.await.map_err(|error| unasked(&error))?.status;
-        // An API server without audience support accepts a token for any audience and returns none.
+        // An API server that does not support audiences accepts tokens for any audience and returns an empty audience
+        // list.
         let is_ours = review
             .audiences
             .iter()

@@ -1,7 +1,8 @@
 //! Node attestation by TPM endorsement key (EK): the node decrypts a secret that is encrypted for its EK.
 //!
-//! The node responds with a hash of the secret and its agent's key, never with the secret, so a relayed response is
-//! useless for another key. `apply()` decides whether the EK is enrolled. CA files are read on every attestation.
+//! The node responds with a hash of the secret and the agent's key rather than the secret itself, so a relayed response
+//! cannot be used with a different key. `apply()` checks whether the EK is enrolled. CA files are read on every
+//! attestation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,13 +31,14 @@ use super::{
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSettings {
-    /// PEM files with manufacturers' CAs. If set, a node also needs an EK certificate from one of them.
+    /// PEM files containing TPM manufacturer CAs. If set, nodes must also present an EK certificate issued by one of
+    /// these CAs.
     pub ca_bundle_paths: Option<Vec<PathBuf>>,
 }
 
 impl RawSettings {
     pub fn check(&self, report_fault: &mut ConfigFaultReporter<'_>) -> Option<Settings> {
-        // A template that yields an empty list must not silently disable the check.
+        // Reject an empty list, which a template might produce, so that the check is not silently disabled.
         if self.ca_bundle_paths.as_ref().is_some_and(Vec::is_empty) {
             let problem = "is empty: list the manufacturers' CA files, or remove the setting";
             report_fault("attestation.tpm.ca_bundle_paths", problem.to_owned());
@@ -131,8 +133,8 @@ impl NodeAttestor for Attestor {
         METHOD
     }
 
-    /// No grace period: the server verifies the evidence locally, and a key copied from the disk must be useless
-    /// without the TPM.
+    /// There is no grace period, because the server verifies the evidence locally, and a key copied from disk must not
+    /// be usable without the TPM.
     fn max_time_without_reattestation(&self) -> Duration {
         Duration::ZERO
     }

@@ -1,8 +1,9 @@
 //! Node attestation by proof of possession: the node signs a challenge with the key of an existing certificate.
 //!
-//! The certificate must be currently valid under a configured CA, or be an SVID that the cluster issued for this
-//! purpose. CA files are read on every attestation, so removing a CA takes effect immediately. Chain length and key
-//! sizes are limited before any signature is verified. The messages are defined in `mintmark_identity::x509pop`.
+//! The certificate must either be currently valid and chain to a configured CA, or be an SVID that the cluster issued
+//! for node attestation. CA files are read on every attestation, so removing a CA takes effect immediately. Limits on
+//! chain length and key size are enforced before any signature is verified. The messages are defined in
+//! `mintmark_identity::x509pop`.
 
 pub mod settings;
 
@@ -60,7 +61,8 @@ pub enum NodeAuthorities {
     Cluster(Arc<ClusterAuthorities>),
 }
 
-/// The identity in a verified certificate. It is not evidence until the node has proved possession of the key.
+/// The identity in a verified certificate. It does not count as evidence until the node has proved possession of the
+/// private key.
 #[derive(Debug)]
 pub struct UnprovenCertificate {
     pub agent_id: SpiffeId,
@@ -74,7 +76,8 @@ impl NodeAttestor for X509PopAttestor {
         METHOD
     }
 
-    /// No grace period: the server verifies the evidence locally, so no external outage can prevent re-attestation.
+    /// There is no grace period, because the server verifies the evidence locally, so an external outage cannot prevent
+    /// re-attestation.
     fn max_time_without_reattestation(&self) -> Duration {
         Duration::ZERO
     }
@@ -186,7 +189,7 @@ impl X509PopSettings {
 }
 
 impl ExchangeableSvids {
-    /// Maps an SVID's SPIFFE ID to the ID of its agent.
+    /// Maps an SVID's SPIFFE ID to the corresponding agent ID.
     fn agent_id(
         &self,
         trust_domain: &TrustDomain,
@@ -248,7 +251,7 @@ fn path_values(verified: &NonSvidCertificate<'_>) -> [(&'static str, String); 3]
     ]
 }
 
-/// Derives the same selectors as SPIRE, plus a certificate selector that keeps a ban in force.
+/// Derives the same selectors as SPIRE, plus a certificate selector that is used to enforce bans.
 fn shown(
     trust_domain: &TrustDomain,
     agent_id: SpiffeId,
@@ -269,7 +272,7 @@ fn shown(
     let prefix = format!("{METHOD}://{trust_domain}/");
     let names = content.names.uris.iter();
     for name in names.filter_map(|uri| uri.strip_prefix(&*prefix)) {
-        // Nothing is decoded, so two different names cannot yield the same selector.
+        // Names are not percent-decoded, so two different names cannot produce the same selector.
         if let Some((key, value)) = name
             .split_once('/')
             .filter(|_| !name.contains(['%', '?', '#']))

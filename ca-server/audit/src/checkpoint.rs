@@ -1,8 +1,8 @@
 //! The job that signs checkpoints of the audit log (`mintmark_state::audit`) with the log key.
 //!
-//! A checkpoint is signed whenever the tree has grown, at most once a second. It covers the size and root that this
-//! server has applied, and the state accepts it only if it extends the previous one. [`super::witnesses`] collects
-//! cosignatures.
+//! A checkpoint is signed whenever the tree has grown, at most once per second. It contains the tree size and root that
+//! this server has applied. The state machine accepts a checkpoint only if it extends the previous checkpoint.
+//! [`super::witnesses`] collects cosignatures.
 
 use std::time::Duration;
 

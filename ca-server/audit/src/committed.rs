@@ -1,4 +1,4 @@
-//! Exposes this server's committed leaves to readers, which hold no state lock while they read.
+//! Provides read access to this server's committed leaves without holding the state lock during reads.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,8 +1,8 @@
 //! The leader's job that runs the detection rules as the log grows.
 //!
-//! No operation waits for this job, least of all issuance. Its progress is replicated together with
-//! its findings, so the next leader resumes at the same point and each finding is recorded once.
-//! The state limits the responses that a finding can trigger.
+//! This job never blocks issuance or any other operation. Its progress is replicated together with its findings, so the
+//! next leader resumes at the same point and each finding is recorded once. The state machine limits the responses that
+//! a finding can trigger.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,7 +145,7 @@ impl DetectionJob {
         let memory = detector.longest_lookback();
         let oldest = recorded.saturating_sub(LOOK_BACK_MAX);
         let mut start = recorded;
-        // Double the step, so that few events are read twice.
+        // Double the step each time, to minimize the number of events that are read twice.
         let mut step = CHUNK_LEAVES_MAX;
         let last_time = self.time_of(recorded.saturating_sub(1)).await?;
         while start > oldest {
@@ -179,8 +179,8 @@ impl DetectionJob {
         Ok(Timestamp::from_unix_millis(millis))
     }
 
-    /// Applies lockouts before recording the findings, so that the next leader repeats them if this server fails in
-    /// between.
+    /// Applies lockouts and then records the findings. In this order, the next leader reapplies the lockouts if this
+    /// server fails between the two steps.
     async fn record(&self, next_leaf: u64, found: Vec<Finding>) -> Result<(), DetectionError> {
         for finding in found.iter().filter(|one| one.locks_out_operator) {
             self.withhold(finding).await?;
@@ -229,7 +229,7 @@ impl DetectionJob {
         Ok(())
     }
 
-    /// Proposes a command, and returns the reason if the state rejects it.
+    /// Proposes a command, and returns the reason if the state machine rejects it.
     async fn propose(&self, body: Body) -> Result<Option<String>, ProposeError> {
         let actor = Actor::server(self.consensus.node_id());
         let result = self.consensus.propose(body, actor, None).await?.result;

@@ -22,7 +22,7 @@ pub struct LogDiskUsage {
 }
 
 impl LogDiskUsage {
-    /// Locates the files in the server's data directory and in the directory for leaves.
+    /// Creates a handle to the files in the server's data directory and in the leaves directory.
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>, folder: &Path, leaves_folder: &Path) -> Self {
         Self {
@@ -55,7 +55,7 @@ impl LogDiskUsage {
         }
     }
 
-    /// The number of leaves at the start of the log whose issuances are erased.
+    /// The number of leaves at the start of the log for which issuance events have been erased.
     pub fn erased_leaves(&self) -> u64 {
         super::retention::first_unerased_issuance(&*self.disk, &self.folder)
     }

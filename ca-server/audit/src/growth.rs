@@ -1,4 +1,4 @@
-//! Measures the growth of the audit log, the input of `mintmark_events::forecast`.
+//! Measures the growth of the audit log, as input to `mintmark_events::forecast`.
 //!
 //! The growth rate is derived from the timestamps in the log, so it is the same on every server and survives restarts.
 
@@ -10,20 +10,24 @@ use mintmark_proto::mintmark::cluster::v1::AuditGrowth;
 use super::search::{SearchError, SearchIndex};
 
 const HOUR_MS: i64 = 3_600_000;
-/// The higher rate of these two counts. A day follows a growing fleet quickly; a week includes nightly peaks.
+/// The windows over which growth is measured. The higher rate is used. The one-day window reacts quickly to a growing
+/// fleet, and the one-week window includes nightly peaks.
 const WINDOW_HOURS: [i64; 2] = [24, 7 * 24];
-/// The window for a log that is younger than a day. A log that is younger than this has no forecast.
+/// The window used when the log is less than a day old. No forecast is made until the log is at least this old.
 const FIRST_WINDOW_HOURS: i64 = 6;
 /// Equal intervals into which a window is divided.
 const INTERVALS: i64 = 12;
-/// The busiest intervals count as much as the next one. Two, because a burst can straddle a boundary.
+/// Number of busiest intervals that are capped at the count of the next busiest interval. This is two because a burst
+/// can straddle an interval boundary.
 const CAPPED_INTERVALS: usize = 2;
-/// How far erasure may lag before the forecast stops counting on it. A lost server or sink blocks it indefinitely.
+/// Maximum erasure lag before the forecast stops taking erasure into account. A lost server or sink blocks erasure
+/// indefinitely.
 const ERASURE_LAG_MAX_MS: i64 = HOUR_MS;
 /// The files of a small log are mostly preallocated space, so their size does not predict growth.
 const LEAF_BYTES_MAX: u64 = 700;
 
-/// Measures the growth of a log of `size` leaves that takes `bytes` on disk, and whose first `erased` are erased.
+/// Measures the growth of a log that has `size` leaves and occupies `bytes` on disk. The first `erased` leaves have
+/// been erased.
 pub(super) async fn measure(
     search: &SearchIndex,
     size: u64,
@@ -61,7 +65,8 @@ pub(super) async fn measure(
     })
 }
 
-/// Leaves per day over the last `hours`, without the largest burst. `None` if the log is younger than that.
+/// Returns the leaves per day over the last `hours`, excluding the largest burst, or `None` if the log does not cover
+/// that period.
 async fn daily_rate(
     search: &SearchIndex,
     size: u64,

@@ -1,7 +1,7 @@
 //! Records the hashes of the audit tree's nodes as leaves are appended, in C2SP tlog-tiles format.
 //!
 //! - Hashes are stored separately from the leaves, so that a leaf altered later can be identified.
-//! - At the head of the log, they are recorded only if they match the root in the replicated state.
+//! - At the head of the log, hashes are recorded only if they match the root in the replicated state.
 //! - Recording lags the log by less than a second and never blocks it.
 
 mod tile_tables;
@@ -151,7 +151,7 @@ impl HashStore {
         self.0.database.wait_for_failure().await
     }
 
-    /// Records the hashes of the next leaves. If `head` is given, they must end at it and match its root.
+    /// Records the hashes of the next leaves. If `head` is given, the resulting tree must match its size and root.
     ///
     /// # Errors
     /// Fails on a root mismatch or a disk error.
@@ -240,7 +240,7 @@ impl HashStore {
     /// Returns the first `width` hashes of a tile.
     ///
     /// # Errors
-    /// Fails if the tile has fewer, or on a disk error.
+    /// Fails if the tile has fewer than `width` hashes, or on a disk error.
     pub async fn tile(&self, level: u8, number: u64, width: u16) -> Result<Vec<u8>, StoreError> {
         let database = Arc::clone(&self.0.database);
         self.run(move || {
@@ -389,7 +389,7 @@ fn slice(tile: &[Hash], start: u64, end: u64) -> Option<&[Hash]> {
     tile.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)
 }
 
-/// Level of the tiles that hold the nodes of a level of the tree.
+/// Returns the tile level that stores the nodes at the given tree level.
 fn tile_level(level: u8) -> u8 {
     // Trees have at most 64 levels.
     (level / TILE_HEIGHT).min(7)
@@ -437,8 +437,8 @@ impl HashRecorder {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => {
-                    // From here on, readers compute hashes from the leaves and the server keeps serving. It stops only
-                    // if a disk write failed.
+                    // From now on, readers compute hashes from the leaves. The server keeps running unless a disk write
+                    // failed.
                     tracing::error!(%error, "stopped recording audit log hashes");
                     return;
                 }

@@ -125,7 +125,7 @@ impl AuditLog {
         tasks.spawn("audit retention", retention.run(consensus, schedule));
     }
 
-    /// Enables replacing leaves lost on all servers with their hashes, and reindexes them as lost.
+    /// Starts the task that replaces leaves lost on all servers with their hashes and reindexes them as lost.
     pub fn start_lost_leaf_replacement(&self, consensus: &Consensus, tasks: &Tasks) {
         let (consensus, ending) = (consensus.clone(), tasks.cancellation_token());
         let (hashes, search) = (self.hashes.clone(), self.search.clone());
@@ -171,8 +171,8 @@ impl AuditLog {
             .await
     }
 
-    /// Measures the inputs of [`mintmark_events::forecast::time_until_full`], which reads a few hundred leaves. Returns `None` while
-    /// some of them are missing on this server.
+    /// Measures the inputs to [`mintmark_events::forecast::time_until_full`] by reading a few hundred leaves. Returns
+    /// `None` if any of those leaves are not yet available on this server.
     pub async fn measure_growth(
         &self,
         now: Timestamp,

@@ -1,8 +1,8 @@
 //! Erases the contents of audit events after their retention period (`mintmark_state::erased`).
 //!
-//! Each leaf's hash is kept, so the tree still verifies. A leaf is not erased until every sink and every other server
-//! has it. The retention periods are cluster settings and are measured against the cluster's command time, so one
-//! server's wrong clock erases nothing.
+//! Each leaf's hash is kept, so the tree can still be verified. A leaf is not erased until every sink and every other
+//! server has received it. Retention periods are cluster settings and are measured against the cluster's command time,
+//! so an incorrect clock on one server cannot cause erasure.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -30,8 +30,8 @@ use super::tail::{
 
 /// How often to look for leaves to erase.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of consecutive blocked runs before warning that another server holds up erasure. A server that has just
-/// started needs a moment to report its progress.
+/// Number of consecutive blocked runs before warning that another server is blocking erasure. This gives a newly
+/// started server time to report its progress.
 const BLOCKED_ROUNDS_BEFORE_LOGGING: u32 = 30;
 /// Pause between chunks, to leave disk bandwidth for other work.
 const CHUNK_PAUSE: Duration = Duration::from_millis(20);
@@ -110,7 +110,7 @@ struct ErasureProgress {
 pub struct ErasureResult {
     /// Number of leaves erased.
     pub count: u64,
-    /// Whether more leaves were due, but are still needed by other servers.
+    /// Whether additional leaves were due for erasure but are still needed by other servers.
     pub is_blocked_by_peers: bool,
 }
 
@@ -223,7 +223,7 @@ impl RetentionJob {
             erased = erased.saturating_add(left.len() as u64);
             if let Some((first, _)) = left.first() {
                 if let Entry::Vacant(place) = progress.still_indexed.entry(class) {
-                    // Persist this before erasing, so that a crash does not lose it.
+                    // Persist the index before erasing, so that it survives a crash.
                     place.insert(*first);
                     self.note(&progress)?;
                 }
@@ -273,7 +273,7 @@ fn read_progress(disk: &dyn Disk, folder: &Path) -> ErasureProgress {
         .unwrap_or_default()
 }
 
-/// The index below which this server has erased all issuances.
+/// The index below which this server has erased all issuance events.
 pub fn first_unerased_issuance(disk: &dyn Disk, folder: &Path) -> u64 {
     let next = read_progress(disk, folder).next;
     next.get(&RetentionClass::Issuances).copied().unwrap_or(0)

@@ -1,9 +1,9 @@
 //! Exports the audit log to files (`file`) and external collectors (`remote`).
 //!
-//! Each sink has its own task that reads committed leaves in bounded batches, so a slow or failing sink blocks only
-//! itself. A sink reports its position and receives every later leaf in order. A leaf that it cannot forward
-//! immediately counts as undelivered until it has. New leaves are batched for less than a second, so that a busy server
-//! syncs the copy less often than the log.
+//! Each sink has its own task that reads committed leaves in bounded batches, so a slow or failing sink does not block
+//! anything else. A sink reports its position and then receives all subsequent leaves in order. If it cannot forward a
+//! leaf immediately, the leaf counts as undelivered until it has been forwarded. New leaves are batched for less than a
+//! second, so that a busy server syncs the exported copy less often than the log.
 //!
 //! A failing sink is retried indefinitely with backoff, and its lag is exposed as a metric. If the servers of a cluster
 //! share a sink, only one of them delivers to it.
@@ -49,14 +49,14 @@ pub mod view;
 pub const BATCH_LEAVES_MAX: u64 = 256;
 /// Approximate size limit of a batch.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// How long new leaves are batched. Each delivery syncs a disk that also has to write the log.
+/// How long new leaves are batched before delivery. Each delivery triggers a sync on the disk that also stores the log.
 const LINGER: Duration = Duration::from_millis(500);
 /// Initial and maximum backoff after a failure.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How often a sink retries its undelivered leaves.
 const RETRY_PERIOD: Duration = Duration::from_secs(2 * 60);
-/// How often a server that is not the sender saves the sender's progress. Each save syncs the disk.
+/// How often the other servers persist the sending server's progress. Each save triggers a disk sync.
 const PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A leaf as delivered to a sink.
@@ -114,7 +114,7 @@ pub enum SinkError {
     },
 }
 
-/// Wraps an error for a file that a sink needs.
+/// Wraps an error from accessing one of a sink's files.
 fn failed(path: &Path, source: impl Into<Box<dyn Error + Send + Sync>>) -> SinkError {
     SinkError::Failed {
         resource: path.display().to_string(),
@@ -138,11 +138,12 @@ pub struct SinkPosition {
     pub next: u64,
     /// The last leaf that the sink has, if known.
     pub last: Option<LastDeliveredLeaf>,
-    /// Whether the position refers to the log before a restore, which may have diverged from this one earlier.
+    /// Whether the position refers to the pre-restore log, which may have diverged from the current log before that
+    /// position.
     pub is_from_pre_restore_log: bool,
 }
 
-/// The fields that distinguish a leaf from the same index of another log.
+/// The fields that distinguish a leaf from the leaf at the same index in another log.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LastDeliveredLeaf {
     pub index: u64,
@@ -153,7 +154,7 @@ pub struct LastDeliveredLeaf {
 
 impl LastDeliveredLeaf {
     fn matches(&self, leaf: &LeafDocument) -> bool {
-        // The sink may still have a leaf that is lost here.
+        // The sink may still have a copy of a leaf that has been lost locally.
         let is_lost = leaf.action() == LOST_LEAF_ACTION && leaf.index() == self.index;
         is_lost || *self == Self::from(leaf)
     }
@@ -179,8 +180,8 @@ pub trait AuditSink: Send + Sync + Debug {
     /// epoch starts.
     async fn resume(&mut self, origin: &str) -> Result<SinkPosition, SinkError>;
 
-    /// Delivers the next leaves. On return they are durable, except for those in `undelivered_indexes`. Periodically
-    /// called with no leaves, to retry those.
+    /// Delivers the next leaves. On return, they are durable unless listed in `undelivered_indexes`. This is also
+    /// called periodically with an empty batch to retry undelivered leaves.
     async fn deliver(&mut self, leaves: Vec<SinkLeaf>) -> Result<(), SinkError>;
 
     /// Returns the leaves that were accepted but not yet forwarded, in order. After a restart, the sink requests them
@@ -312,9 +313,9 @@ pub struct SinkTask {
     delivered: Counter,
     failures: Counter,
     problems: SinkProblems,
-    /// The first leaf that the sink is not known to have.
+    /// Index of the first leaf whose delivery to the sink has not been confirmed.
     next: Arc<AtomicU64>,
-    /// The number of later leaves that the sink does have.
+    /// The number of leaves after `next` that have already been delivered.
     has_after: u64,
 }
 
@@ -402,7 +403,8 @@ impl SinkTask {
         }
     }
 
-    /// Copies leaves until an error, a new epoch or `ending`. On `ending`, up to one more batch is delivered.
+    /// Copies leaves until an error occurs, a new epoch starts, or `ending` is cancelled. After cancellation, at most
+    /// one more batch is delivered.
     async fn copy(
         &mut self,
         ending: &CancellationToken,
@@ -426,7 +428,8 @@ impl SinkTask {
         loop {
             // Check this first, so that leaves committed before shutdown are still delivered.
             let is_last = ending.is_cancelled();
-            // Read the size before the origin, so that a leaf of the next epoch is never sent under this one's.
+            // Read the size before the origin, so that a leaf from the next epoch is never sent with the current
+            // epoch's origin.
             let size = self.leaves.head().size;
             if self.leaves.origin().is_some_and(|now| now != origin) {
                 return Ok(SinkPause::NewEpoch);
@@ -470,7 +473,7 @@ impl SinkTask {
         }
     }
 
-    /// Delivers a batch starting at leaf `next`, and returns the index after it.
+    /// Delivers a batch starting at leaf `next`, and returns the index of the first leaf after the batch.
     async fn deliver(&mut self, next: u64, size: u64) -> Result<u64, SinkError> {
         let leaves = self.read(next, size).await?;
         let count = leaves.len() as u64;
@@ -481,7 +484,8 @@ impl SinkTask {
         Ok(next)
     }
 
-    /// Records that the sink has been given every leaf before `next`. Returns the first one that is still undelivered.
+    /// Records that all leaves before `next` have been passed to the sink. Returns the index of the first undelivered
+    /// leaf.
     fn reached(&mut self, next: u64) -> u64 {
         let mut waiting = self.sink.undelivered_indexes();
         waiting.retain(|index| *index < next);
@@ -499,7 +503,7 @@ impl SinkTask {
         next: u64,
         log: &str,
     ) -> Result<u64, SinkError> {
-        // Leaves that have not been replicated here yet are skipped next time.
+        // Leaves that have not been replicated to this server yet will be skipped on a later call.
         let size = self.leaves.head().size;
         let heard = sink_coordinator.next_leaf(self.sink.name(), log).min(size);
         if heard <= self.reached(next) {
@@ -513,7 +517,7 @@ impl SinkTask {
         Ok(next)
     }
 
-    /// Waits for a new leaf, then lingers to batch it with its successors.
+    /// Waits for a new leaf, then waits briefly for more leaves to fill the batch.
     async fn gathered(&self, next: u64) {
         self.leaves.wait_for_growth(next).await;
         tokio::time::sleep(LINGER).await;

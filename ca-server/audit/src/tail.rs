@@ -1,7 +1,7 @@
 //! Streams the audit log from a given leaf, optionally following new commits.
 //!
-//! Leaves arrive in order and without gaps, and a reader can resume exactly where it stopped. Chunks are bounded and
-//! read on demand, so a slow reader holds only one in memory.
+//! Leaves arrive in order and without gaps, and a reader can resume exactly where it stopped. Chunks are bounded in
+//! size and read on demand, so a slow reader holds only one chunk in memory.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -18,10 +18,11 @@ use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 
 pub const CHUNK_LEAVES_MAX: u64 = 1_000;
-/// Soft size limit of a chunk, which the last leaf may exceed. Well below the default 4 MiB limit of gRPC clients.
+/// Soft limit on the size of a chunk. The last leaf may push a chunk over it. The value is well below the default 4 MiB
+/// limit of gRPC clients.
 pub const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
-/// The size and root of the log at one moment.
+/// The size and root of the log at a point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogHead {
     /// Number of leaves.
@@ -48,7 +49,7 @@ pub enum LeavesError {
 /// A source of committed leaves.
 #[async_trait]
 pub trait CommittedLeaves: Send + Sync + Debug {
-    /// Returns the log's origin, which is its name, or `None` before the cluster exists.
+    /// Returns the log's origin (its name), or `None` before the cluster is initialized.
     fn origin(&self) -> Option<String>;
 
     /// Returns the head as applied on this server.
@@ -70,14 +71,15 @@ pub trait CommittedLeaves: Send + Sync + Debug {
     }
 }
 
-/// Retry count and delay for reading a leaf, which is stored shortly after the state counts it.
+/// Retry count and delay for reading a leaf. Retries are needed because a leaf is stored shortly after it is added to
+/// the state's leaf count.
 const STORING_TRIES: u32 = 1_000;
 const STORING_PAUSE: Duration = Duration::from_millis(2);
 
-/// Reads leaves that the head includes, waiting until they are stored.
+/// Reads leaves that are covered by the log head, waiting for them to be stored if necessary.
 ///
 /// # Errors
-/// Fails if they are missing, are not stored within a few seconds, or the store fails.
+/// Fails if the leaves are missing or are not stored within a few seconds, or on a storage error.
 pub async fn read_when_stored(
     leaves: &dyn CommittedLeaves,
     start: u64,
@@ -100,13 +102,13 @@ pub async fn read_when_stored(
 /// Leaf hashes recorded at append time and stored separately from the leaves.
 #[async_trait]
 pub trait RecordedHashes: Send + Sync + Debug {
-    /// Returns the hashes in `start..end`, or fewer if the rest is not recorded yet.
+    /// Returns the hashes in `start..end`. The result is shorter if some hashes have not been recorded yet.
     async fn leaf_hashes(&self, start: u64, end: u64) -> Result<Vec<Hash>, LeavesError>;
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TailRequest {
-    /// The first leaf; with `from_end`, how many leaves before the end.
+    /// Index of the first leaf or, if `from_end` is set, its offset from the end of the log.
     pub start: u64,
     /// Keep streaming as new leaves are committed.
     pub follow: bool,

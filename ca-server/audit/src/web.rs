@@ -1,8 +1,8 @@
 //! Serves the [`super::published`] log over unauthenticated HTTP (C2SP tlog-tiles) at `/audit/LOG/checkpoint` and
 //! `/audit/LOG/tile/…`, where LOG is the last segment of the origin.
 //!
-//! Leaves contain identities, and are served only if `listen.audit_tiles` allows it. An invalid path causes no disk
-//! access, and concurrent reads are limited across all clients.
+//! Leaves contain identities, so they are served only if `listen.audit_tiles` allows it. Requests for invalid paths do
+//! not access the disk, and concurrent reads are limited across all clients.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::published::{LogClient, PublishedLog, TileError};
 
-/// Maximum number of concurrent tile reads. Each briefly takes a thread from the log's own I/O.
+/// Maximum number of concurrent tile reads. Each read briefly occupies a thread that is shared with the log's own I/O.
 const READS_MAX: usize = 8;
 
 /// Cache policy for immutable data: one year, which caches treat as forever.
@@ -66,7 +66,7 @@ struct WebLog {
     lines: CallerLogLimiter,
 }
 
-/// Returns the log's router, which is empty if serving is off.
+/// Returns the router for the log. It has no routes if serving is disabled.
 pub fn audit_log_router(log: PublishedLog, served_tiles: ServedTiles) -> Router {
     if served_tiles == ServedTiles::Off {
         return Router::new();

@@ -1,4 +1,4 @@
-//! The job that has checkpoints cosigned by the cluster's witnesses.
+//! The job that collects checkpoint cosignatures from the cluster's witnesses.
 //!
 //! The leader contacts all witnesses concurrently, at most once every few seconds, and replicates the results so that
 //! every server can report them. Issuance never waits for a witness. `mintmark_state::witnesses` defines the policy and
@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// How often an idle log is cosigned again, to confirm that the witnesses are available.
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A witness that has not responded within this time is counted as absent.
+/// A witness that does not respond within this time is considered unavailable.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn start_cosigning(host: &Host, consensus: Consensus, hashes: HashStore, tasks: &Tasks) {
@@ -81,7 +81,7 @@ struct CosigningRound {
 /// The current witness status.
 struct WitnessSnapshot {
     mode: WitnessMode,
-    /// Whether the latest checkpoint is newer than the one that a quorum cosigned.
+    /// Whether the latest checkpoint is newer than the last checkpoint cosigned by a quorum.
     has_grown: bool,
     limit: Duration,
     missing_for: Duration,
@@ -171,7 +171,7 @@ impl CosigningJob {
         }
     }
 
-    /// Logs once when the quorum is lost, and once when it returns.
+    /// Logs once when the quorum is lost, and once when it is restored.
     fn warn(&mut self, witness_snapshot: &WitnessSnapshot) {
         let is_late = witness_snapshot.missing_for > witness_snapshot.limit;
         let was_late = std::mem::replace(&mut self.is_late, is_late);

@@ -1,9 +1,9 @@
 //! The [age](https://age-encryption.org/v1) file format, used with X25519 recipients for backups and with a passphrase
 //! for key files. This module adds input limits and specific error messages to the `age` crate.
 //!
-//! `age` takes file keys and nonces from the operating system instead of the host's `Entropy`, and adds a header stanza
-//! of random length. Neither the bytes nor the size of a file are reproducible, so a seeded simulation must not depend
-//! on them. Neither reaches the replicated state.
+//! `age` obtains file keys and nonces from the operating system instead of the host's `Entropy`, and adds a header
+//! stanza of random length. A file's contents and size are therefore not reproducible, and seeded simulations must not
+//! depend on them. They never affect the replicated state.
 
 mod error;
 mod keys;

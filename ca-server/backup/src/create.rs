@@ -1,7 +1,8 @@
 //! Creates a backup of a running cluster, as a stream for an RPC or for `schedule`.
 //!
-//! A backup holds a consistent snapshot of the state and exactly the audit leaves that it covers. The recipients are
-//! recorded in the audit log before any data leaves this server. Commands are blocked only while the state is encoded.
+//! A backup contains a consistent snapshot of the state and exactly the audit leaves that the snapshot covers. The
+//! recipients are recorded in the audit log before any data leaves this server. Commands are blocked only while the
+//! state is being encoded.
 
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::tail::{LeavesError, read_when_stored};
@@ -71,7 +72,8 @@ pub struct BackupChunk {
     pub bytes_total: u64,
 }
 
-/// The chunks of a backup, in order. An error ends the stream; if the channel closes without one, the file is complete.
+/// The chunks of a backup, in order. An error terminates the stream. If the channel closes without an error, the file
+/// is complete.
 pub type BackupChunks = mpsc::Receiver<Result<BackupChunk, CreateBackupError>>;
 
 /// Creates backups from this server's state.
@@ -84,10 +86,11 @@ pub struct BackupSource {
 }
 
 impl BackupSource {
-    /// Starts a backup for these recipients. `record_start` proposes its audit event on behalf of the caller.
+    /// Starts a backup encrypted to the given recipients. `record_start` proposes the backup's audit event on behalf of
+    /// the caller.
     ///
     /// # Errors
-    /// Failures that occur before the first chunk. Later ones are sent through the channel.
+    /// Returns errors that occur before the first chunk. Later errors are sent through the channel.
     pub async fn create<E, F>(
         &self,
         recipients: Vec<AgeRecipient>,
@@ -115,8 +118,8 @@ impl BackupSource {
         Ok(chunks)
     }
 
-    /// Returns the command that records a backup's recipients, or its completion. With an older cluster format, only
-    /// logs a warning.
+    /// Returns the command that records a backup's recipients or its completion. If the cluster uses an older format, a
+    /// warning is logged instead.
     fn audit_command(
         &self,
         recipients: &[AgeRecipient],
@@ -182,7 +185,8 @@ impl BackupSource {
         }
         let data = writer.finish()?;
         progress.send(data, 0).await?;
-        // The caller's approval covered only the start, so the server records the completion.
+        // The caller's approval covered only the start of the backup, so the completion is recorded with the server as
+        // the actor.
         match self.audit_command(recipients, true) {
             Some(completion) => self.record(completion).await,
             None => Ok(()),
@@ -199,7 +203,7 @@ struct Progress<'a> {
 }
 
 impl Progress<'_> {
-    /// Sends ciphertext, if there is any, that accounts for `plaintext_bytes` more of the total.
+    /// Sends any available ciphertext and advances the progress by `plaintext_bytes`.
     async fn send(&mut self, data: Vec<u8>, plaintext_bytes: u64) -> Result<(), CreateBackupError> {
         self.bytes_done = self.bytes_done.saturating_add(plaintext_bytes);
         if data.is_empty() {

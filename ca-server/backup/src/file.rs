@@ -1,6 +1,6 @@
 //! Writes a backup file atomically.
 //!
-//! The file has a temporary name until it is complete, is removed if it stays incomplete, and is accessible only to its
+//! The file is written under a temporary name and is removed if it is never completed. It is accessible only to its
 //! owner.
 
 use std::io;
@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use mintmark_runtime::disk::Disk;
 
-/// Size of the write buffer. It is large because every write waits for the disk.
+/// Size of the write buffer. The buffer is large because every write blocks on disk I/O.
 const BUFFERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// File name suffix of an incomplete backup.
 pub(crate) const PARTIAL_SUFFIX: &str = ".part";
 
-/// A backup file that gets its final name when it is complete.
+/// A backup file that is renamed to its final name on completion.
 #[derive(Debug)]
 pub struct NewBackupFile {
     disk: Arc<dyn Disk>,
@@ -29,7 +29,7 @@ impl NewBackupFile {
     /// Starts the file under a temporary name.
     ///
     /// # Errors
-    /// `AlreadyExists` if `path` exists, since that file may be the only backup.
+    /// Returns `AlreadyExists` if `path` exists, since the existing file may be the only backup.
     pub fn create(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Self> {
         if disk.exists(path)? {
             return Err(io::ErrorKind::AlreadyExists.into());

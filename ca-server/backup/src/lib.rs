@@ -1,4 +1,4 @@
-//! Backups of a whole cluster, each in a single encrypted file, and the offline steps of a restore.
+//! Full cluster backups, each stored as a single encrypted file, and the offline steps of a restore.
 //!
 //! A backup is a consistent snapshot that only its recipients can decrypt. It is signed by the trust-domain key, so
 //! that modification or truncation is detected before its contents are used.

@@ -1,7 +1,7 @@
 //! File names of scheduled backups.
 //!
-//! A name identifies the cluster, the time and the server, so that servers never write the same file and each cluster
-//! recognizes its own backups.
+//! A backup's file name identifies the cluster, the time and the server, so that servers never write to the same file
+//! and each cluster can recognize its own backups.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -17,7 +17,7 @@ const PREFIX: &str = "mintmark-";
 const SUFFIX: &str = ".age";
 /// Maximum length of the trust domain in a name. File systems limit the whole name to 255 bytes.
 const DOMAIN_MAX: usize = 128;
-/// Bytes of the cluster ID in a name, which distinguish clusters with the same trust domain.
+/// Number of cluster ID bytes included in a name, to distinguish clusters with the same trust domain.
 const ID_BYTES: usize = 4;
 
 /// The naming scheme of one server, for example `mintmark-example.org-1f2e3d4c-20270115T080000Z-1.age`.
@@ -28,7 +28,7 @@ pub struct BackupNames {
 }
 
 impl BackupNames {
-    /// Returns this server's scheme, or `None` before the cluster is initialized.
+    /// Returns this server's naming scheme, or `None` before the cluster is initialized.
     #[must_use]
     pub fn for_server(state: &State, node_id: u64) -> Option<Self> {
         let domain: String = state
@@ -71,7 +71,7 @@ impl BackupNames {
         self.parts(name).is_some_and(|(_, node_id)| node_id == own)
     }
 
-    /// Extracts the timestamp from a name, including those of release 0.2.
+    /// Extracts the timestamp from a file name. Names in the release 0.2 format are also supported.
     #[must_use]
     pub fn parse_time(&self, name: &str) -> Option<Timestamp> {
         let time = self.parts(name).map(|(time, _)| time);

@@ -1,7 +1,7 @@
-//! The steps of a restore that work on a state and its stores. `ca_server::restore` applies them to a data directory.
+//! The restore steps that operate on a state and its stores. `ca_server::restore` applies them to a data directory.
 //!
-//! Access that was removed in the lost period, according to a copy of the audit log, is removed again before the new
-//! server starts. `mintmark_state` defines what a new epoch changes.
+//! If a copy of the audit log shows that access was revoked after the backup was taken, the access is revoked again
+//! before the new server starts. `mintmark_state` defines what changes in a new epoch.
 
 pub mod denials;
 mod error;

@@ -34,8 +34,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failed backup.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Creates backups until shutdown. The time of the last backup is read from its name, so the schedule survives
-/// restarts.
+/// Creates backups until shutdown. The time of the last backup is derived from its file name, so the schedule persists
+/// across restarts.
 pub async fn run_scheduled_backups(
     source: BackupSource,
     audit_search: SearchIndex,

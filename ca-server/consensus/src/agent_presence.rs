@@ -1,7 +1,7 @@
 //! Queries which members have seen an agent.
 //!
-//! Members are queried only at an operator's request, so agent churn costs nothing here. A slow or older member only
-//! leaves a gap in the result.
+//! Members are queried only when an operator requests it, so agent churn adds no overhead. If a member is slow or runs
+//! an older release, its data is simply missing from the result.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This server's local record of agent activity.
 pub trait AgentPresenceSource: Send + Sync + std::fmt::Debug {
-    /// Returns the last sighting of each of `agents` that this server has seen.
+    /// Returns this server's last-seen information for each of `agents`, omitting agents that it has not seen.
     fn agent_presence(&self, agents: &[String]) -> Vec<AgentSight>;
 }
 
@@ -53,7 +53,7 @@ impl AgentPresenceCollector {
             .map_or_else(Vec::new, |own| own.agent_presence(asked))
     }
 
-    /// Returns the sightings from all members, and the members that did not respond.
+    /// Returns the last-seen information from all members, along with the members that did not respond.
     pub async fn collect_from_members(
         &self,
         agents: &[String],

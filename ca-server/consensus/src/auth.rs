@@ -15,7 +15,7 @@ pub trait PeerAuth: Send + Sync + fmt::Debug {
     /// already passed the TLS verifier, and is empty without TLS.
     fn authorize(&self, node: NodeId, certificates: &[CertificateDer<'static>]) -> bool;
 
-    /// Returns true if `node` is on the member list. Without a list, every node is known.
+    /// Returns true if `node` is in the member list. If there is no list, all nodes are considered known.
     fn is_known_member(&self, _node: NodeId) -> bool {
         true
     }
@@ -30,6 +30,7 @@ pub trait PeerAuth: Send + Sync + fmt::Debug {
         0
     }
 
-    /// Returns a TLS configuration that accepts only `node` as the server. `None` means plaintext, for tests only.
+    /// Returns a TLS configuration that accepts only `node` as the server. `None` selects plaintext, which is only used
+    /// in tests.
     fn client_tls(&self, node: NodeId) -> Option<ClientConfigSource>;
 }

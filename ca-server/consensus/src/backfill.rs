@@ -1,8 +1,9 @@
 //! Fetches missing or damaged audit leaves from other members, for example after a snapshot is installed.
 //!
-//! Fetched leaves are unreadable until the whole tree hashes to the root in the replicated state. The exception is a
-//! member searching for a lost leaf, which verifies it itself. On a mismatch, all fetched leaves are discarded and
-//! another member is tried. [`super::lost_leaves`] handles leaves that no member has.
+//! Fetched leaves cannot be read until the tree's root hash matches the root in the replicated state. The exception is
+//! a member searching for a lost leaf, which performs its own verification. On a mismatch, all fetched leaves are
+//! discarded and another member is tried. Leaves that are missing from every member are handled by
+//! [`super::lost_leaves`].
 
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of damaged leaves to locate in one scan.
 const DAMAGED_LEAVES_MAX: u32 = 1000;
-/// Bytes of leaves to read and hash at a time.
+/// Chunk size in bytes for reading and hashing leaves.
 const HASH_BYTES: usize = 1024 * 1024;
 
 /// Why a round of backfill ended early.
@@ -119,7 +120,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let members = self.members(turn);
         let first_missing = || self.leaves().first_missing_range().map(|(start, _)| start);
         let mut lacking = Vec::new();
-        // Leaves fetched before a restart need no peer, but must still be verified.
+        // Leaves fetched before a restart do not need to be fetched again, but must still be verified.
         let asked = std::iter::once(None).chain(members.iter().map(Some));
         for member in asked {
             match self.fill_from(member).await {
@@ -149,8 +150,8 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             unreachable_members: unreachable_members
                 .map(|member| member.address.clone())
                 .collect(),
-            // Loss is uncertain if a member was asked only for an earlier leaf or for verified copies, or if a joining
-            // member was not asked.
+            // The leaves are not confirmed lost if a member was queried only for an earlier leaf or only for verified
+            // copies, or if a joining member was not queried.
             is_certainly_lost: is_overdue
                 && status.is_membership_applied
                 && !status.is_joint_consensus
@@ -165,7 +166,8 @@ impl<S: ReplicatedState> LeafBackfill<S> {
             let wanted = end.saturating_sub(start).min(limit);
             match self.fetch(member, start, wanted).await {
                 Ok(()) => limit = limit.saturating_mul(2).min(FETCH_LEAVES_MAX),
-                // The peer rejects a range if it lacks any leaf in it, but may have the rest.
+                // The peer rejects the entire range if any leaf in it is missing, but it may still have the other
+                // leaves.
                 Err(error) if error.is_absence() && wanted > 1 => limit = wanted / 2,
                 Err(error) => return Err(error),
             }
@@ -177,7 +179,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         verified
     }
 
-    /// Returns the other members, rotated by `turn` so that a faulty one cannot block progress.
+    /// Returns the other members, rotated by `turn` so that a faulty member cannot block progress.
     fn members(&self, turn: usize) -> Vec<RemoteMember> {
         let status = self.status.get();
         let own = self.peers.sessions().own_instance().node_id;
@@ -200,7 +202,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         let request = || pb::FetchLeavesRequest {
             start,
             limit,
-            // Two members may each hold leaves that they cannot verify without the other's.
+            // Two members may each hold leaves that can only be verified together with the other member's leaves.
             unverified: self.lost.is_gap_overdue(),
         };
         let mut answer = self
@@ -234,7 +236,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         Ok(())
     }
 
-    /// Hashes all leaves, local and fetched, and compares the root with the state's.
+    /// Hashes all leaves, both local and fetched, and compares the result with the root hash in the state.
     async fn verify(&self) -> Result<(), BackfillError> {
         let (size, root) = self
             .machine
@@ -274,7 +276,7 @@ impl<S: ReplicatedState> LeafBackfill<S> {
         Ok(())
     }
 
-    /// Scans past a damaged leaf, so that all damage is repaired before the tree is hashed again.
+    /// Continues scanning after a damaged leaf, so that all damage can be repaired before the tree is rehashed.
     async fn find_damage(&self, start: u64, size: u64) {
         let (mut next, mut found) = (start, 0);
         while next < size && found < DAMAGED_LEAVES_MAX {

@@ -14,9 +14,9 @@ use tokio::sync::watch;
 /// Progress of a batch's log write on the proposing server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteStage {
-    /// Not in any log yet, so a rejection is final.
+    /// The batch is not in any log yet, so a rejection is final.
     Waiting,
-    /// Submitted to the log. It may commit regardless of the response.
+    /// The batch has been submitted to the log and may be committed regardless of the response.
     Appended,
     /// Durable locally. The next batch may be submitted.
     Durable,
@@ -26,7 +26,7 @@ pub enum WriteStage {
 #[derive(Clone)]
 pub struct LogBatch {
     encoded: Bytes,
-    /// Present only on the proposing server, and not after a restart.
+    /// Set only on the proposing server, and not preserved across restarts.
     stage: Option<Arc<watch::Sender<WriteStage>>>,
 }
 

@@ -1,10 +1,10 @@
-//! Measures this server's clock skew from the voters' median, which determines whether it may propose, campaign and
-//! sign. [`super::compare`] collects the readings.
+//! Measures this server's clock skew relative to the voters' median, which determines whether the server may propose,
+//! campaign and sign. The readings are collected by [`super::compare`].
 //!
-//! - Readings are extrapolated with monotonic time, including suspend, so the next check detects a local clock jump
-//!   without any message.
+//! - Readings are extrapolated using a monotonic clock that includes time spent in suspend, so a jump in the local
+//!   clock is detected at the next check without exchanging any messages.
 //! - There is no verdict without readings from a majority.
-//! - The limit is relaxed by half of a reading's round-trip time, and no more.
+//! - The skew limit is relaxed by exactly half of a reading's round-trip time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,15 +23,16 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 /// limit from flapping.
 const RECOVERED_SKEW_MAX: Duration = Duration::from_secs(4);
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// How long a reading stays valid. Quartz drifts by 100 ppm, or 0.06 s in this time. Readings from a stopped server
-/// still count, so that the remaining two of three servers can determine which clock is wrong.
+/// How long a reading remains valid. A quartz clock drifts by 100 ppm, or 0.06 s over this period. Readings from a
+/// stopped server remain in use, so that the other two servers in a three-server cluster can determine which clock is
+/// wrong.
 const READING_AGE_MAX: Duration = Duration::from_secs(600);
-/// A less precise reading does not replace a more precise one younger than this.
+/// Until a reading reaches this age, it is not replaced by a less precise reading.
 const FRESH_READING_AGE_MAX: Duration = Duration::from_secs(5);
-/// Longest gap between reading the monotonic clock and the wall clock.
+/// Maximum delay between reading the monotonic clock and reading the wall clock.
 const READ_GAP_MAX: Duration = Duration::from_millis(100);
 
-/// The result of comparing this server's clock with the voters'.
+/// The result of comparing this server's clock with the voters' clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClockState {
     /// Not compared with a majority of the voters yet.
@@ -39,11 +40,11 @@ pub enum ClockState {
     Unknown,
     /// Within the skew limit.
     Good(ClockOffset),
-    /// Beyond the skew limit. This server does not propose, campaign or sign.
+    /// The skew limit is exceeded, so this server does not propose, campaign or sign.
     Skewed(ClockOffset),
 }
 
-/// Distance of this server's clock from the voters' median, in milliseconds; positive when it is ahead.
+/// Offset of this server's clock from the voters' median, in milliseconds. Positive if the local clock is ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClockOffset(pub i64);
 
@@ -106,7 +107,8 @@ struct Inner {
     own_node_id: NodeId,
     voters: BTreeSet<NodeId>,
     readings: BTreeMap<NodeId, ClockReading>,
-    /// Whether every member has been polled once. Until then, the only response may be from the wrong clock.
+    /// Whether every member has been polled at least once. Until then, the only response may have come from a member
+    /// with an incorrect clock.
     asked_all: bool,
     skewed: Option<ClockOffset>,
     /// When the clock came back within the recovery limit.
@@ -209,8 +211,8 @@ impl MemberClocks {
         (own, state)
     }
 
-    /// Monotonic and wall time of the same moment. If the thread is descheduled between the two readings, the wall
-    /// clock would appear to be off by that long.
+    /// Samples the monotonic clock and the wall clock at the same moment. If the thread were descheduled between the
+    /// two reads, the wall clock would appear to be off by the length of the delay.
     fn read_both_clocks(&self) -> (BootInstant, Timestamp) {
         let mut before = self.now();
         loop {
@@ -262,7 +264,7 @@ impl ClockReading {
         }
     }
 
-    /// Returns true if a later reading is consistent with this one, within their errors.
+    /// Returns true if a later reading is consistent with this one, within their error margins.
     fn contains(&self, later: &Self) -> bool {
         let expected = self.carried_to(later.at).wall_ms;
         let moved = Duration::from_millis(expected.abs_diff(later.wall_ms));
@@ -289,8 +291,8 @@ impl Inner {
         young.then(|| reading.carried_to(now))
     }
 
-    /// Returns the median of the known voter clocks, if they form a majority. An even count uses the mean of the middle
-    /// two, so two clocks that disagree are both suspect.
+    /// Returns the median of the known voter clocks, provided that they form a majority. For an even count, the two
+    /// middle values are averaged, so if two clocks disagree, both are treated as suspect.
     fn median(&self, now: BootInstant, own_ms: i64) -> Option<ClockMedian> {
         let shown = self
             .voters
@@ -312,7 +314,8 @@ impl Inner {
 
     fn judge(&mut self, now: BootInstant, own_ms: i64) -> ClockState {
         let Some(median) = self.median(now, own_ms) else {
-            // Without readings, a skewed clock stays skewed and a good one becomes unknown.
+            // Without readings, a skewed clock is still considered skewed, and a previously good clock is considered
+            // unknown.
             self.near_since = None;
             return self.skewed.map_or(ClockState::Unknown, ClockState::Skewed);
         };

@@ -1,7 +1,7 @@
 //! Compares clocks and states with the other members.
 //!
-//! Leaders, followers and learners all poll, so clocks are known even while there is no leader. The verdicts are in
-//! [`super::clocks`] and [`super::state_digests`].
+//! Leaders, followers and learners all poll, so clock readings are available even when there is no leader. The results
+//! are evaluated in [`super::clocks`] and [`super::state_digests`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,9 +28,10 @@ use super::type_config::NodeId;
 
 /// Interval between polls of every member.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-/// A shorter interval while this server's clock state is unknown, which delays elections.
+/// A shorter polling interval, used while this server's clock state is unknown, because that state delays elections.
 const UNKNOWN_CLOCK_INTERVAL: Duration = Duration::from_millis(100);
-/// A clock reading is uncertain by half its round trip. Slower ones are discarded.
+/// Maximum round-trip time for a clock reading. A reading's uncertainty is half its round-trip time, so slower readings
+/// are discarded.
 const READING_ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 /// Polls the other members.
@@ -69,7 +70,7 @@ impl MemberPoller {
                 }
             };
             tokio::select! {
-                // Slow calls continue during the next round, which then starts without a pause.
+                // Slow calls carry over into the next round, which then starts immediately.
                 _ = tokio::time::timeout(COMPARE_INTERVAL, round) => {}
                 () = self.stop.cancelled() => return,
             }
@@ -85,7 +86,7 @@ impl MemberPoller {
             self.digests.stop_if_diverged();
             let changed = status
                 .wait_for(|next| (&next.members, &next.voters) != (&now.members, &now.voters));
-            // A slow member does not delay the polls of the others.
+            // A slow member does not delay polling of the other members.
             let pause = period.saturating_sub(begun.elapsed());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -155,7 +156,7 @@ impl MemberPoller {
                 self.leaf_retention
                     .record_first_needed_leaf(member.node, answer.needs_leaves_from);
                 self.member_health.record_health(member.node, answer.health);
-                // Only the leader sends to shared sinks, so only it knows their progress.
+                // Only the leader sends to shared sinks, so their progress is only available from the leader.
                 if leader == Some(member.node) {
                     self.sinks.merge(&answer.sinks);
                 }

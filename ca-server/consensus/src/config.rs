@@ -40,8 +40,8 @@ impl fmt::Display for ClusterId {
 pub struct RaftTiming {
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Time without a heartbeat before a voter starts a pre-vote. Four measured round trips and a random delay of up
-    /// to a quarter are added. At least four heartbeat intervals.
+    /// How long a voter waits without a heartbeat before starting a pre-vote. Must be at least four heartbeat
+    /// intervals. The effective timeout also includes four measured round trips and up to 25% random jitter.
     pub election_timeout: Duration,
     /// How long one log write may take before the leader gives up leadership.
     pub disk_stall_timeout: Duration,
@@ -64,7 +64,8 @@ pub struct RaftConfig {
     pub cluster_id: ClusterId,
     /// The `host:port` at which other members reach this one.
     pub address: String,
-    /// Configured host of another member, tried when members are unreachable at the addresses in the log.
+    /// Configured host of another member, used as a fallback when members are unreachable at the addresses recorded in
+    /// the log.
     pub fallback_member_host: Option<String>,
     /// Directory of the stores.
     pub folder: PathBuf,
@@ -102,7 +103,7 @@ impl RaftConfig {
         }
     }
 
-    /// Sets the snapshot interval in entries, a tenth of which are retained in the log.
+    /// Sets the number of entries between snapshots. One tenth of that number is retained in the log after a snapshot.
     #[must_use]
     pub fn with_snapshots_every(self, entries: u64) -> Self {
         Self {
@@ -124,7 +125,8 @@ impl RaftConfig {
             heartbeat_interval: millis(self.timing.heartbeat),
             // Unused, but openraft requires it to be between the heartbeat interval and the maximum.
             election_timeout_min: millis(self.timing.heartbeat).saturating_add(1),
-            // The library rejects votes for this long after a leader's message. That must be over when a pre-vote is granted.
+            // openraft rejects votes for this long after hearing from a leader. This period must have elapsed by the
+            // time a pre-vote is granted.
             election_timeout_max: millis(self.timing.election_timeout / 2),
             // The sender derives the real timeout from the snapshot's size.
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT_MAX),
@@ -142,7 +144,7 @@ impl RaftConfig {
     }
 }
 
-/// One in this many entries between two snapshots is retained in the log.
+/// The snapshot interval is divided by this value to get the number of entries retained in the log.
 const RETAINED_ENTRIES_DIVISOR: u64 = 10;
-/// Maximum entries per message. The log store limits the size in bytes.
+/// Maximum number of entries per message. The size in bytes is limited separately by the log store.
 const ENTRIES_PER_MESSAGE: u64 = 300;

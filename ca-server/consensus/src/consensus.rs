@@ -62,7 +62,7 @@ use crate::store::leaves::ReadLeavesError;
 
 /// Maximum concurrent calls per peer connection. A peer has only a few connections.
 const PEER_STREAMS_MAX: u32 = 1024;
-/// HTTP/2 window of the peer listener. It bounds a snapshot transfer to 27 MB/s at a round trip of 300 ms.
+/// HTTP/2 window size for the peer listener. This limits snapshot transfers to 27 MB/s at a round-trip time of 300 ms.
 const PEER_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Delay before retrying a read index.
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -145,8 +145,8 @@ impl<S: ReplicatedState> Consensus<S> {
         !self.0.log.is_pristine()
     }
 
-    /// Proposes a command and waits until it is applied here. A command that the cluster's format does not allow never
-    /// reaches the log.
+    /// Proposes a command and waits until it has been applied locally. Commands that the cluster's format does not
+    /// support are rejected before they reach the log.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -156,14 +156,14 @@ impl<S: ReplicatedState> Consensus<S> {
         actor: pb::Actor,
         idempotency_key: Option<[u8; 16]>,
     ) -> BoxFuture<'_, Result<AppliedProposal, ProposeError>> {
-        // The future is large, and would be a part of that of nearly every request.
+        // Box this large future, which would otherwise be embedded in the future of almost every request.
         Box::pin(async move {
             self.require_format(S::min_format(&actor, &body)).await?;
             self.0.proposer.propose(body, actor, idempotency_key).await
         })
     }
 
-    /// Checks that the cluster has this format. A refusal costs a quorum round trip.
+    /// Checks that the cluster supports this format. The check only fails after a quorum round trip.
     ///
     /// # Errors
     /// [`ProposeError::Format`], or [`ProposeError::NoLeader`] if no quorum confirms the format.
@@ -217,7 +217,7 @@ impl<S: ReplicatedState> Consensus<S> {
         let inner = &self.0;
         let (leader, _term) = inner.status.wait_for_leader().await;
         if leader.node == inner.config.node_id {
-            // Contacting the followers would keep them from electing another leader.
+            // Do not contact the followers, as that would prevent them from electing a new leader.
             if inner.clocks.check().skew().is_some() {
                 return None;
             }
@@ -249,16 +249,16 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.quorum.state_age(applied)
     }
 
-    /// [`Self::state_age`], less the time that the measured network and disk latency explain: nothing on a LAN, and
-    /// at most two seconds. Limits that detect a lost quorum compare with this, so that distance does not trip them.
+    /// [`Self::state_age`], minus an allowance for measured network and disk latency (zero on a LAN, at most two
+    /// seconds). Quorum-loss detection uses this value, so that high latency alone does not trigger it.
     #[must_use]
     pub fn time_since_quorum(&self) -> Option<Duration> {
         let age = self.state_age()?;
         Some(age.saturating_sub(self.0.peers.latency_allowance()))
     }
 
-    /// On slow links, waits briefly until [`Self::state_age`] is within `limit`. Returns whether it waited, in which
-    /// case the state may have changed. It never waits on a LAN.
+    /// On slow links, waits briefly for [`Self::state_age`] to fall within `limit`. Returns true if it waited, in which
+    /// case the state may have changed. Never waits on a LAN.
     pub async fn wait_for_state_within(&self, limit: Duration) -> bool {
         let (began, patience) = (self.now(), self.extend_timeout(Duration::ZERO));
         let mut has_waited = false;
@@ -269,13 +269,13 @@ impl<S: ReplicatedState> Consensus<S> {
         has_waited
     }
 
-    /// Extends a timeout that suits a LAN for the measured network and disk latency, by at most four seconds.
+    /// Extends a LAN timeout by up to four seconds to account for measured network and disk latency.
     #[must_use]
     pub fn extend_timeout(&self, timeout: Duration) -> Duration {
         self.0.peers.extend_timeout(timeout)
     }
 
-    /// Round-trip times, log sync latency and replication lag, as this server measures them.
+    /// Round-trip times, log sync latency and replication lag, as measured by this server.
     #[must_use]
     pub fn link_statistics(&self) -> LinkStatistics {
         let syncs = self.0.log.syncs();
@@ -310,13 +310,14 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.membership.unreachable_among(members).await
     }
 
-    /// Returns the number of members whose state differs from this one's at the same log index.
+    /// Returns the number of members whose state differs from the local state at the same log index.
     #[must_use]
     pub fn diverged_member_count(&self) -> usize {
         self.0.digests.diverged_member_count()
     }
 
-    /// Returns the newest format supported by every member and all of `servers`, or `None` if one has not reported it.
+    /// Returns the newest format supported by every member and all of `servers`, or `None` if any of them has not
+    /// reported its version.
     #[must_use]
     pub fn common_format_version(&self, servers: BTreeSet<NodeId>) -> Option<u32> {
         let status = self.0.status.get();
@@ -327,7 +328,7 @@ impl<S: ReplicatedState> Consensus<S> {
             .common_format_version(all.filter(|node| *node != own))
     }
 
-    /// Returns the newest format that a server supports, if it has reported it recently.
+    /// Returns the newest format that a server supports, if the server has reported its version recently.
     #[must_use]
     pub fn format_version_of(&self, server: NodeId) -> Option<u32> {
         let other = (server != self.node_id()).then_some(server);
@@ -346,13 +347,13 @@ impl<S: ReplicatedState> Consensus<S> {
         &self.0.member_health
     }
 
-    /// Sets the source for other members' agent presence queries. Only the first call has an effect.
+    /// Sets the data source used to serve agent presence queries from other members. Only the first call has an effect.
     pub fn set_agent_presence_source(&self, source: Arc<dyn AgentPresenceSource>) {
         // A second call comes from the same server.
         let _ = self.0.agent_presence.local_source.set(source);
     }
 
-    /// Returns all members' sightings of `agents`, and the members that did not respond.
+    /// Returns last-seen information for `agents` from all members, along with the members that did not respond.
     pub async fn collect_agent_presence(
         &self,
         agents: &[String],
@@ -395,8 +396,9 @@ impl<S: ReplicatedState> Consensus<S> {
     /// Promotes a learner to voter through the leader.
     ///
     /// # Errors
-    /// Returns [`MembershipError::LogTooFarBehind`] until its log has nearly caught up, and
-    /// [`MembershipError::AuditLeavesMissing`] until it holds the audit leaves. Both are retryable.
+    /// Returns [`MembershipError::LogTooFarBehind`] until the learner's log has nearly caught up, and
+    /// [`MembershipError::AuditLeavesMissing`] until the learner has fetched the audit leaves. Both errors are
+    /// retryable.
     pub async fn promote_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         self.0
             .membership
@@ -436,14 +438,14 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.machine.leaves().replace(leaves).await
     }
 
-    /// Whether the audit log may be stored in the layout of format 6.
+    /// Whether the audit log may be stored in the format 6 layout.
     #[must_use]
     pub fn has_compact_audit_log(&self) -> bool {
         self.0.machine.leaves().has_compact_layout()
     }
 
-    /// Returns the first audit leaf whose content another member still needs, and that member. Also records that this
-    /// server's sinks have received everything before `first_undelivered`.
+    /// Returns the first audit leaf whose content is still needed by another member, along with that member. Also
+    /// records that this server's sinks have received everything before `first_undelivered`.
     #[must_use]
     pub fn first_needed_leaf(&self, first_undelivered: u64) -> Option<(u64, NodeId)> {
         self.0
@@ -454,7 +456,8 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.leaf_retention.first_leaf_needed_by(others)
     }
 
-    /// Sets the source of the hashes that replace audit leaves lost on all members. Only the first call has an effect.
+    /// Sets the source of the hashes used to replace audit leaves that have been lost on all members. Only the first
+    /// call has an effect.
     pub fn set_leaf_hashes(&self, hashes: Arc<dyn LeafHashes>) {
         // A second call would set the same hashes.
         let _ = self.0.leaf_hashes.set(hashes);
@@ -466,7 +469,7 @@ impl<S: ReplicatedState> Consensus<S> {
         self.0.machine.leaves().unreadable_count()
     }
 
-    /// Returns the number of audit leaves that disk damage has destroyed on all members.
+    /// Returns the number of audit leaves that have been lost on all members due to disk corruption.
     #[must_use]
     pub fn lost_leaf_count(&self) -> u64 {
         self.0.machine.leaves().lost_count()
@@ -513,7 +516,7 @@ impl<S: ReplicatedState> Consensus<S> {
         &self.0.proposer
     }
 
-    /// Changes the state behind the log's back, as rotten memory would.
+    /// Modifies the state without going through the log, to simulate memory corruption.
     #[cfg(test)]
     pub(super) fn corrupt_state(&self, change: impl FnOnce(&mut S)) {
         self.0.machine.corrupt_state(change);
@@ -584,7 +587,8 @@ impl<S: ReplicatedState> Consensus<S> {
         let mut diverged = inner.digests.watch_divergence();
         tokio::select! {
             biased;
-            // Ordered by specificity: divergence also stops openraft, which reports only that it stopped.
+            // Check the most specific cause first. Divergence also stops openraft, but openraft's error does not
+            // include the reason.
             Ok(Some(divergence)) = async {
                 diverged.wait_for(Option::is_some).await.map(|found| *found)
             } => RaftFault::Diverged(divergence),
@@ -609,7 +613,7 @@ impl<S: ReplicatedState> Consensus<S> {
 
     /// Shuts down gracefully, making everything applied durable.
     pub async fn shutdown(&self) {
-        // A panic in the library was reported when it happened.
+        // Ignore the result, since any panic in openraft has already been reported.
         let _ = self.0.raft.shutdown().await;
         if let Err(error) = self.0.machine.leaves().flush().await {
             tracing::warn!(%error, "cannot write audit events; they remain in the Raft log");

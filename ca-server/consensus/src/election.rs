@@ -1,7 +1,7 @@
 //! Starts elections, in place of openraft's fixed timer.
 //!
-//! A member increments its term only after a quorum has granted a pre-vote (Raft dissertation, section 9.6). One that
-//! is partitioned, paused or behind a lossy link therefore cannot depose a working leader.
+//! A member increments its term only after a quorum has granted a pre-vote (Raft dissertation, section 9.6). This
+//! prevents a member that is partitioned, paused or behind a lossy link from deposing a healthy leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use super::peers::{CALL_TIMEOUT, CallError, PeerClients};
 use super::status::{RaftRole, StatusWatch};
 use super::type_config::{NodeId, Raft};
 
-/// Pause before a denied or failed pre-vote request is repeated.
+/// Delay before retrying a denied or failed pre-vote request.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Grants are discarded after this time, and the membership is read again.
+/// After this timeout, granted pre-votes are discarded and the membership is reloaded.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Campaigns when the leader has failed.
@@ -66,7 +66,7 @@ impl ElectionTimer {
         if has_quorum && self.may_campaign() {
             tracing::info!(silence = ?self.detector.silence(), "no heartbeat from a leader; starting an election");
             self.detector.restart_timer();
-            // It fails only when consensus has stopped, which the status reports.
+            // This only fails if consensus has stopped, which is reported through the status.
             let _ = self.raft.trigger().elect().await;
         }
     }
@@ -77,7 +77,7 @@ impl ElectionTimer {
         if status.wait_for(|now| is_eligible(now.role)).await.is_err() {
             return std::future::pending().await;
         }
-        // Up to a quarter more, so that members rarely campaign at the same time.
+        // Add up to 25% jitter, so that members rarely campaign at the same time.
         let jitter = u32::try_from(draw_u64(&*self.entropy) % 256).unwrap_or(0);
         loop {
             let timeout = self.detector.election_timeout();
@@ -93,7 +93,8 @@ impl ElectionTimer {
     fn may_campaign(&self) -> bool {
         matches!(self.status.get().role, RaftRole::Follower | RaftRole::Candidate)
             && self.clocks.check().is_good()
-            // Heartbeats may be waiting behind the write, and a stalled disk could not store the new term.
+            // Do not campaign during a log write. Heartbeats may be queued behind it, and a stalled disk could not
+            // persist the new term.
             && self.log.syncs().running_for().is_none()
     }
 
@@ -142,7 +143,7 @@ impl ElectionTimer {
     }
 }
 
-/// Whether `granted` has a majority of each voter set. There are two sets while the membership changes.
+/// Whether `granted` contains a majority of each voter set. There are two sets during a membership change.
 fn is_quorum(voter_sets: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> bool {
     voter_sets
         .iter()

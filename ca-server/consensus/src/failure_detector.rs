@@ -1,6 +1,6 @@
 //! Decides when the leader counts as failed.
 //!
-//! The verdict only starts a pre-vote, so a wrong one costs a few messages and never affects safety.
+//! A suspected failure only triggers a pre-vote, so a false positive costs a few messages and never affects safety.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,10 +17,11 @@ use super::type_config::LogId;
 const ROUND_TRIPS_ADDED: u32 = 4;
 /// Most that measured latency adds to the election timeout.
 const ADDED_TIME_MAX: Duration = Duration::from_secs(4);
-/// A leader that has had no quorum for this long no longer prevents elections among the members it still reaches.
+/// Once a leader has been without a quorum for this long, it no longer suppresses elections among the members it can
+/// still reach.
 pub const QUORUM_LOSS_MAX: Duration = Duration::from_secs(5);
 
-/// Tracks the last contact with a working leader. Clones share it.
+/// Tracks the last contact with a healthy leader. Clones share state.
 #[derive(Clone)]
 pub struct FailureDetector(Arc<Shared>);
 
@@ -61,7 +62,7 @@ impl FailureDetector {
         self.silent_since().elapsed()
     }
 
-    /// The configured election timeout, extended for the distance to the leader.
+    /// The configured election timeout, extended to account for network latency to the leader.
     pub fn election_timeout(&self) -> Duration {
         let round_trips = &self.0.round_trips;
         let leader = self.0.log.vote().map(|vote| vote.leader_id.node_id);
@@ -91,7 +92,8 @@ impl FailureDetector {
 
     /// Whether this member would vote for a candidate whose log ends with `candidate_last`.
     pub fn grants_pre_vote(&self, candidate_last: Option<LogId>) -> bool {
-        // Less than the whole timeout: the candidate may have received its last heartbeat a little earlier.
+        // Use less than the full timeout, because the candidate may have received its last heartbeat slightly earlier
+        // than we did.
         let is_silent = self.silence() >= self.election_timeout().saturating_mul(2) / 3;
         // The write may be a vote for an election that is about to succeed.
         let is_writing = self.0.log.syncs().running_for().is_some();

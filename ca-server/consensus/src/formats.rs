@@ -12,7 +12,7 @@ use mintmark_state::{FORMAT_FIRST, FORMAT_NEWEST};
 
 use super::type_config::NodeId;
 
-/// Members are polled every second. One that missed several polls may be running another build.
+/// Members are polled every second. A member that has missed several polls may have restarted with a different build.
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The last version reported by each member. Clones share state.
@@ -36,7 +36,8 @@ impl MemberFormatVersions {
         self.lock().insert(node, (format, now));
     }
 
-    /// Returns the newest format supported by this build and all of `others`, or `None` if one has no recent report.
+    /// Returns the newest format supported by this build and all of `others`, or `None` if any of them has not reported
+    /// recently.
     #[must_use]
     pub fn common_format_version(&self, mut others: impl Iterator<Item = NodeId>) -> Option<u32> {
         let (said, now) = (self.lock(), BootInstant::now(&*self.clock));

@@ -1,8 +1,8 @@
 //! Sends the leader's heartbeats, in place of openraft.
 //!
-//! openraft sends nothing while it waits for its own log sync, and has one request in flight per member. These
-//! heartbeats wait for neither the disk nor the previous response. Each is an ordinary empty `AppendEntries` request,
-//! which servers of release 0.3 accept too.
+//! openraft sends nothing while it waits for its own log sync, and allows only one in-flight request per member. The
+//! heartbeats in this module do not wait for the disk or for the previous response. They are ordinary empty
+//! `AppendEntries` requests, so servers running release 0.3 also accept them.
 
 mod progress;
 
@@ -38,7 +38,7 @@ impl HeartbeatSender {
     /// Runs until it is dropped.
     pub async fn run(self) {
         let own = self.links.peers.sessions().own_instance().node_id;
-        // The vote shows leadership two syncs earlier than the library's metrics do.
+        // The saved vote indicates leadership two syncs earlier than openraft's metrics do.
         let mut votes = self.links.log.watch_saved_vote();
         loop {
             let vote = *votes.borrow_and_update();
@@ -73,7 +73,7 @@ impl HeartbeatSender {
                 }
                 _ = ticks.tick() => {}
             }
-            // Without heartbeats, the others elect a leader that can commit.
+            // Stop sending heartbeats, so that the other members elect a leader that can commit.
             if !self.clocks.check().is_good() || self.detector.is_disk_stalled() {
                 continue;
             }
@@ -96,7 +96,8 @@ impl HeartbeatSender {
         }
     }
 
-    /// The other members, each with the last entry it acknowledged under `vote`. `None` if this member has stepped down.
+    /// Returns the other members, each with the last entry it acknowledged under `vote`, or `None` if this member has
+    /// stepped down.
     fn members(&self, vote: Vote) -> Option<Vec<(RemoteMember, Option<LogId>)>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -128,7 +129,8 @@ impl HeartbeatSender {
         let node = member.node;
         let response = self.links.link_to(member).append(&request).await;
         if matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
-            // The library steps down when a request of its own is rejected. An error means that it has stopped.
+            // openraft only steps down when one of its own requests is rejected, so trigger a heartbeat. An error means
+            // that openraft has stopped.
             let _ = self.raft.trigger().heartbeat().await;
         }
         node

@@ -1,7 +1,7 @@
 //! Tracks which audit leaves each member still needs for its disk or sinks, as reported through [`super::compare`].
 //!
-//! An unreachable member's last report stays in effect. A member that has never reported needs every leaf, unless its
-//! release predates this report.
+//! An unreachable member's last report stays in effect. A member that has never reported is assumed to need every leaf,
+//! unless it runs a release that predates this report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ pub struct LeafRetentionTracker(Arc<Mutex<FirstNeededLeaves>>);
 
 #[derive(Debug, Default)]
 struct FirstNeededLeaves {
-    /// The first leaf that some sink of this member lacks.
+    /// The first leaf that has not yet been delivered to all of this member's sinks.
     own_sinks: u64,
     others: BTreeMap<NodeId, u64>,
 }
@@ -42,7 +42,7 @@ impl LeafRetentionTracker {
         self.lock().others.retain(|node, _| is_member(*node));
     }
 
-    /// Returns the lowest leaf that any of `members` needs, and that member.
+    /// Returns the lowest leaf index needed by any of `members`, along with the member that needs it.
     #[must_use]
     pub fn first_leaf_needed_by(
         &self,

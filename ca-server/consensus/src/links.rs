@@ -1,7 +1,7 @@
 //! Measured latency of the network and of the local log.
 //!
-//! Round trips are sampled from the comparison that every member requests once a second. It touches no disk, so
-//! network and disk latency are measured separately.
+//! Round-trip times are sampled from the comparison request that every member sends once per second. That request
+//! involves no disk I/O, so network and disk latency are measured separately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::type_config::NodeId;
 
-/// A new sample contributes one part in this many to an average.
+/// Smoothing factor for averages. Each new sample is weighted by the reciprocal of this value.
 const SMOOTHING: u32 = 4;
 /// Samples that a round-trip estimate is the median of.
 const ROUND_TRIP_SAMPLES: usize = 5;
-/// A member that has not responded for this long no longer extends any limit.
+/// If a member has not responded for this long, its latency is no longer used to extend any limits.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Transit time that the fixed limits already include.
 const LAN_TRANSIT: Duration = Duration::from_millis(200);
@@ -26,10 +26,10 @@ const ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 pub struct LinkStatistics {
     /// Smoothed round-trip time to each member that has responded. An unreachable member keeps its last value.
     pub round_trips: BTreeMap<NodeId, Duration>,
-    /// Smoothed duration of this server's recent log writes, sync included. `None` before the first write. While a
-    /// write is taking longer than that, its duration so far.
+    /// Smoothed duration of this server's recent log writes, including the sync, or `None` before the first write. If
+    /// the current write is taking longer than the average, its elapsed time is reported instead.
     pub log_sync_latency: Option<Duration>,
-    /// Log writes since the start of this server. Each ends with one sync.
+    /// Number of log writes since this server started. Each write ends with one sync.
     pub log_sync_count: u64,
     /// Log entries that each other member has yet to acknowledge. Empty unless this server is the leader.
     pub replication_lag: BTreeMap<NodeId, u64>,
@@ -42,7 +42,7 @@ pub fn smooth(average: Option<Duration>, sample: Duration) -> Duration {
     })
 }
 
-/// How much longer than on a LAN it may take until this server learns of a commit.
+/// Extra time, compared to a LAN, that it may take for this server to learn of a commit.
 ///
 /// Zero on a LAN with fast disks. The cap bounds how far a slow or hostile network can relax a staleness limit.
 pub fn latency_allowance(round_trip: Duration, log_sync: Duration) -> Duration {
@@ -50,7 +50,7 @@ pub fn latency_allowance(round_trip: Duration, log_sync: Duration) -> Duration {
     transit.saturating_sub(LAN_TRANSIT).min(ALLOWANCE_MAX)
 }
 
-/// Recent round-trip times to the other members. Clones share them.
+/// Recent round-trip times to the other members. Clones share state.
 ///
 /// The estimate is a median, so that one response from a paused process does not slow down the next failover.
 #[derive(Debug, Clone, Default)]
@@ -87,7 +87,8 @@ impl RoundTrips {
         self.lock().get(&node).map(median)
     }
 
-    /// The round trip to the most distant voter that responds, or zero. No commit waits for any other member.
+    /// Returns the longest round-trip time to any responsive voter, or zero. Other members are ignored because commits
+    /// never wait for them.
     pub fn longest(&self) -> Duration {
         let counts =
             |samples: &&Samples| samples.is_voter && samples.last_at.elapsed() < SAMPLE_AGE_MAX;

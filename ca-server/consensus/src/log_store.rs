@@ -36,11 +36,11 @@ use super::type_config::{Entry, LogId, NodeId, StorageError, StorageIoError, Typ
 use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, CommitMode, PageVerification};
 
-/// Capacity of the writer's queue. openraft awaits each of its writes, so only a burst of metadata updates fills it.
-/// Senders then wait.
+/// Capacity of the writer's queue. openraft awaits each of its writes, so the queue only fills up during a burst of
+/// metadata updates, in which case senders wait.
 const JOBS_MAX: usize = 1024;
-/// Bytes of one `AppendEntries` request. One is in flight per member, so this bounds replication to 1.7 MB/s at a round
-/// trip of 300 ms.
+/// Maximum size in bytes of an `AppendEntries` request. Only one request per member is in flight at a time, so this
+/// limits replication to 1.7 MB/s at a round-trip time of 300 ms.
 const READ_BYTES_MAX: usize = 512 * 1024;
 
 /// One member's log. Clones share the same log.
@@ -124,8 +124,8 @@ impl LogStore {
         self.shared.view().vote()
     }
 
-    /// The last vote that this process saved, unlike [`Self::vote`] never one from before a restart. Notifies when
-    /// the write starts and again when it ends.
+    /// Watches the last vote saved by this process. Unlike [`Self::vote`], this never returns a vote from before a
+    /// restart. Watchers are notified when the write starts and again when it completes.
     #[must_use]
     pub fn watch_saved_vote(&self) -> watch::Receiver<Option<Vote>> {
         self.shared.saved_vote.subscribe()
@@ -184,7 +184,8 @@ impl LogStore {
         self.shared.view().peers()
     }
 
-    /// Persists a peer's record: before returning if `durably`, otherwise with a later write.
+    /// Persists a peer's record. If `durably` is set, the record is written before this returns; otherwise it is
+    /// included in a later write.
     ///
     /// # Errors
     /// Fails if the log is closed.
@@ -309,8 +310,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     ) -> Result<Vec<Entry>, StorageError> {
         let truncation_count = self.shared.view().truncation_count();
         let read = self.read(start, end, READ_BYTES_MAX).await;
-        // A leader never truncates, and never purges entries that it is replicating. This reader therefore belongs to a
-        // deposed leader, whose log a newer leader's entries or snapshot may replace at any time. Return nothing.
+        // A leader never truncates its log or purges entries that it is replicating. This reader must therefore belong
+        // to a deposed leader, whose log may be replaced at any time by a newer leader's entries or snapshot. Return no
+        // entries.
         let is_cut = self.shared.view().truncation_count() != truncation_count;
         let purged = self.last_purged().map(|purged| purged.index);
         if (is_cut || purged >= Some(start)) && self.fault().is_none() {
@@ -343,8 +345,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         written.map_err(|fault| StorageIoError::write_vote(AnyError::new(&fault)).into())
     }
 
-    /// Reports this member's own leadership as uncommitted after a restart. openraft would resume the term, but entries
-    /// that were replicated before they were durable here may be lost, and new ones would reuse their log IDs.
+    /// Reports this member's own leadership as uncommitted after a restart. Otherwise, openraft would resume the term,
+    /// even though entries that were replicated before they became durable locally may have been lost, and new entries
+    /// would reuse their log IDs.
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let own = Some(self.shared.owner.node_id);
         Ok(self.vote().map(|vote| Vote {

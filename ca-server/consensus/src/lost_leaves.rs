@@ -1,7 +1,7 @@
-//! Detects audit leaves that disk damage has destroyed on all members, and replaces them with their hashes.
+//! Detects audit leaves that have been lost on all members due to disk corruption, and replaces them with their hashes.
 //!
-//! A leaf is not replaced while some member may still have it ([`super::backfill`]). A replacement takes effect only
-//! after the whole tree hashes to the replicated root.
+//! A leaf is not replaced as long as any member may still have it ([`super::backfill`]). A replacement takes effect
+//! only after the tree's root hash has been verified against the replicated root.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,8 @@ use crate::store::StoreError;
 use crate::store::leaves::LeafStore;
 use crate::store::ranges::RangeSet;
 
-/// How long a leaf must be missing everywhere to count as lost. A restarting member may still recover it from its log.
+/// How long a leaf must be missing from all members before it is considered lost. A restarting member may still be able
+/// to recover the leaf from its log.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 const REPLACE_BATCH_MAX: u64 = 4096;
 
@@ -86,7 +87,7 @@ impl LostLeaves {
         trouble.is_some_and(|trouble| trouble.since.elapsed() >= LOST_AFTER)
     }
 
-    /// Records the current gap. Returns true if part of it was replaced for the first time.
+    /// Records the current gap. Returns true if part of the gap was newly replaced.
     pub async fn update(&mut self, gap: Option<&MissingLeaves>) -> bool {
         let Some(gap) = gap else {
             self.missing_period = None;
@@ -123,7 +124,7 @@ impl LostLeaves {
         }
     }
 
-    /// Reports that only the hashes of these leaves remain, including on this member.
+    /// Reports that only the hashes of these leaves remain, both locally and on the other members.
     pub fn report_lost(&self, lost: &RangeSet) {
         for (first, end) in lost.iter() {
             tracing::error!(

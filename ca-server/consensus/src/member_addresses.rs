@@ -1,7 +1,7 @@
 //! Current member addresses, which may differ from those in the log, for use by [`super::member_search`].
 //!
-//! An address is only a hint: the certificate presented there authenticates the member. Nothing is persisted, because
-//! the log is updated as soon as there is a leader.
+//! Addresses are only hints, because a member is authenticated by the certificate it presents. They are not persisted,
+//! since the log is updated as soon as there is a leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,7 +36,7 @@ pub struct MemberAddresses(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     own: Place,
-    /// A configured host at which a member may be found on its previous port.
+    /// A configured host where a member may be reachable on its previous port.
     fallback_member_host: Option<String>,
     known: Mutex<BTreeMap<NodeId, KnownAddresses>>,
 }
@@ -58,7 +58,7 @@ impl MemberAddresses {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the addresses to advertise: our own and the confirmed ones.
+    /// Returns the addresses to advertise, which are our own address and any confirmed addresses.
     #[must_use]
     pub fn to_wire(&self) -> Vec<Place> {
         let known = self.known();
@@ -71,7 +71,8 @@ impl MemberAddresses {
         std::iter::once(self.0.own.clone()).chain(others).collect()
     }
 
-    /// Merges the addresses that `sender` reported. Only its own counts as confirmed. Older releases report none.
+    /// Merges the addresses reported by `sender`. Only the sender's own address is treated as confirmed. Older releases
+    /// do not report addresses.
     pub fn merge(&self, sender: NodeId, reported_addresses: Vec<Place>) {
         let mut all = self.known();
         all.entry(sender).or_default().certain = None;

@@ -1,6 +1,6 @@
 //! Members' self-reported health (`ca_server::health`), exchanged through [`super::compare`] and shown to operators.
 //!
-//! No decision depends on it. Reports are size-limited, so a member cannot exhaust another's memory.
+//! The reports are purely informational. They are limited in size, so that one member cannot exhaust another's memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,8 @@
 //! Searches for the other members while there is no quorum.
 //!
-//! If all members changed address while offline, the log is wrong about each of them and there is no leader to correct
-//! it. A Hello carries our address and all that we know, so it is enough for every member to find the same one.
-//! Candidates come from [`super::member_addresses`].
+//! If all members changed address while offline, every address in the log is stale and there is no leader to update
+//! them. A Hello carries our own address and all other addresses known to us, so it is sufficient for all members to
+//! reach one common peer. Candidate addresses come from [`super::member_addresses`].
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use super::peers::PeerClients;
 use super::quorum::QuorumTracker;
 use super::status::StatusWatch;
 
-/// Time without a quorum before the search starts, and the interval between searches. Longer than an election.
+/// How long to wait without a quorum before searching, and the interval between searches. This is longer than an
+/// election takes.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout per address. TCP, TLS and Hello take a round trip each.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

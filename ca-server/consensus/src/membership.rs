@@ -1,8 +1,8 @@
 //! Adds, promotes and removes Raft members, one change at a time.
 //!
 //! - A learner is promoted only when its log has nearly caught up and it holds the audit leaves (docs/decisions/0043).
-//! - The last voter is never removed, nor is a voter without which too few voters would be reachable.
-//! - A change interrupted by a leader change is completed by the next leader before any other.
+//! - The last voter is never removed. A voter is also not removed if that would leave too few reachable voters.
+//! - If a membership change is interrupted by a leader change, the next leader completes it before starting another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::store::leaves::LeafStore;
 
 /// Timeout for a member's status response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a change, which replicates to a quorum twice.
+/// Timeout for a membership change, which requires two rounds of replication to a quorum.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,12 +59,13 @@ pub enum MembershipError {
     /// whether it has them.
     #[error("audit events must be fetched first")]
     AuditLeavesMissing,
-    /// The member's or the leader's clock is too far from the voters'.
+    /// The member's or the leader's clock is out of sync with the voters' clocks.
     #[error("the member's clock offset from the voters is too large, or not known yet")]
     ClockNotInSync,
     #[error("the last voter cannot be removed")]
     LastVoter,
-    /// Without this member, nothing could be committed, not even the promotion of a replacement.
+    /// Removing this member would leave the cluster unable to commit anything, including the promotion of a
+    /// replacement.
     #[error("most of the remaining voters are unreachable")]
     NoQuorum,
     /// The change may have been committed.
@@ -127,7 +128,7 @@ impl MembershipChanges {
         let turn = tokio::time::timeout(CHANGE_TIMEOUT, self.turn.lock()).await;
         let _turn = turn.map_err(|_| MembershipError::InProgress)?;
         let changing = async {
-            // Raft refuses any change while an earlier one is only half done.
+            // Raft rejects membership changes while an earlier change is still incomplete.
             self.finish_joint().await?;
             let status = self.status.get();
             if status.role != RaftRole::Leader || self.clocks.check().skew().is_some() {
@@ -137,12 +138,13 @@ impl MembershipChanges {
                 return Ok(());
             };
             if let MembershipChange::Promote { node } = change {
-                // Its clock would shift the median and could split the voters permanently.
+                // A skewed clock would shift the median and could split the voters permanently.
                 if !self.clocks.may_vote(node) {
                     return Err(MembershipError::ClockNotInSync);
                 }
-                // It may soon be the only voter, and snapshots contain no leaves. Skip the check if the leader lacks
-                // leaves too: they may be lost, which must not block all promotions.
+                // The learner may soon be the only voter, and snapshots do not contain leaves. Skip the check if the
+                // leader is also missing leaves, because they may be permanently lost and that must not block all
+                // promotions.
                 if self.leaves.is_complete() && !self.holds_leaves(node).await {
                     return Err(MembershipError::AuditLeavesMissing);
                 }
@@ -231,7 +233,7 @@ impl MembershipChanges {
             }
             // Our own changes hold the lock until they complete.
             let _turn = self.turn.lock().await;
-            // openraft never responds for an entry that a later leader's snapshot replaced.
+            // openraft never responds if the entry was replaced by a later leader's snapshot.
             let finished = tokio::time::timeout(CHANGE_TIMEOUT, self.finish_joint()).await;
             if let Err(error) = finished.unwrap_or(Err(MembershipError::OutcomeUnknown)) {
                 tracing::debug!(%error, "a membership change is pending");

@@ -30,9 +30,11 @@ use super::type_config::{NodeId, RpcError, Snapshot, SnapshotMeta, TypeConfig, V
 const SNAPSHOT_CHUNK_LEN: usize = 64 * 1024;
 /// Minimum timeout for a snapshot transfer.
 const SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(30);
-/// Slowest acceptable rate, in bytes per second. TCP manages about 60 KB/s at 300 ms with 1 % loss.
+/// Minimum acceptable transfer rate, in bytes per second. TCP achieves about 60 KB/s with a 300 ms round-trip time and
+/// 1% packet loss.
 const SNAPSHOT_RATE_MIN: u64 = 16 * 1024;
-/// Deadline of a request with entries: the largest at that rate of TCP. Keep-alives detect a dead connection sooner.
+/// Timeout for a request that carries entries, long enough to send the largest request at the TCP rate above.
+/// Keep-alives detect a dead connection sooner.
 pub const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying an unreachable member.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -42,7 +44,7 @@ pub struct PeerLinks {
     pub peers: PeerClients,
     pub quorum: QuorumTracker,
     pub log: LogStore,
-    /// Cancels pending calls, which would keep the log open after a shutdown.
+    /// Cancels pending calls, which would otherwise keep the log open after shutdown.
     stop: CancellationToken,
 }
 
@@ -92,7 +94,7 @@ fn unreachable(error: &CallError) -> RpcError {
 }
 
 impl PeerLink {
-    /// Records what a response proves: our leadership as of `sent`, and the entries that the peer holds.
+    /// Records that the peer's response confirms our leadership as of `sent`, and which entries the peer holds.
     async fn note(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -119,14 +121,15 @@ impl PeerLink {
 
     /// Encodes a request with the current quorum age and commit index.
     fn encode(&self, request: &AppendEntriesRequest<TypeConfig>) -> pb::AppendEntriesRequest {
-        // The member takes age and commit index to be at least as recent as the echo, so the echo is read first.
+        // Read the echo first, because the member assumes that the age and commit index are at least as recent as the
+        // echo.
         let echo_ms = self.peers.sessions().latest_peer_clock_ms(self.to.node);
         let age = self
             .quorum
             .time_since_quorum_with(self.to.node, &request.vote);
         let committed = self.log.last_committed();
         let mut message = convert::append_request_to_pb(request, u64::MAX, echo_ms);
-        // After a change of vote, both may belong to another leader.
+        // If the vote has changed, the age and commit index may belong to a different leader.
         if self.log.vote() == Some(request.vote) {
             let age_ms = age.and_then(|age| u64::try_from(age.as_millis()).ok());
             message.quorum_age_ms = age_ms.unwrap_or(u64::MAX);

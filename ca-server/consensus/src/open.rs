@@ -1,7 +1,7 @@
-//! Opens a member's stores, after verifying who owns the data directory.
+//! Opens a member's stores after verifying ownership of the data directory.
 //!
-//! Only one process uses a directory at a time. Files of another cluster or member are never modified, and a missing
-//! log is never replaced with an empty one.
+//! Only one process can use a directory at a time. Files belonging to another cluster or member are never modified, and
+//! a missing log is never replaced with an empty one.
 
 use std::io;
 use std::path::PathBuf;

@@ -29,14 +29,16 @@ use crate::store::StoreError;
 /// Maximum size of a peer message. It accommodates one `AppendEntries` (2 MiB plus one batch of 1 MiB) while limiting
 /// memory use.
 pub const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
-/// Deadline of a small call. It may include a TLS handshake and a first Hello, which syncs on both sides.
+/// Timeout for small calls. It allows for a TLS handshake and an initial Hello, which requires a disk sync on both
+/// sides.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to connect, and again for the TLS handshake. It allows for one retransmitted SYN on a long link.
+/// Timeout for connecting, also applied separately to the TLS handshake. It allows for one SYN retransmission on a
+/// high-latency link.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// One of the connections to a member. TCP delivers in order, so on a lossy link a large message would delay the
-/// heartbeats behind it by seconds.
+/// Selects one of the connections to a member. They are separate because TCP delivers data in order, so on a lossy link
+/// a large message would delay the heartbeats queued behind it by seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
     /// Heartbeats, votes and other small calls.
@@ -164,7 +166,7 @@ impl PeerClients {
         &self.0.round_trips
     }
 
-    /// Marks a snapshot as in transit to `node` until the result is dropped.
+    /// Marks a snapshot transfer to `node` as in progress until the returned guard is dropped.
     #[must_use]
     pub fn begin_snapshot_transfer(&self, node: NodeId) -> Arc<()> {
         let transfer = Arc::new(());
@@ -190,7 +192,7 @@ impl PeerClients {
         latency_allowance(self.0.round_trips.longest(), self.0.syncs.recent_average())
     }
 
-    /// Extends a timeout that suits a LAN for the measured latency.
+    /// Extends a LAN timeout to account for the measured latency.
     #[must_use]
     pub fn extend_timeout(&self, timeout: Duration) -> Duration {
         timeout.saturating_add(self.latency_allowance().saturating_mul(2))
@@ -268,7 +270,7 @@ impl PeerClients {
             .await
     }
 
-    /// Sends Hello to each candidate address of a member until it responds.
+    /// Sends Hello to each of a member's candidate addresses until the member responds.
     pub async fn find_member(&self, member: &RemoteMember, timeout: Duration) {
         for at in self.addresses().candidate_addresses(member) {
             let found = match self.dial(&at, Lane::Control) {
@@ -427,7 +429,8 @@ impl PeerClients {
         };
         let target = DialTarget::Tcp { address, tls };
         let network = Arc::clone(&self.0.network);
-        // The channel's tasks stay on the runtime that creates it, whichever task calls first.
+        // The channel's tasks run on the runtime that creates the channel, regardless of which task makes the first
+        // call.
         let executor = network.priority_executor();
         Ok(executor.scope(|| create_channel(network, target, options)))
     }

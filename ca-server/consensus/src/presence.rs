@@ -1,8 +1,8 @@
 //! Tracks member reachability from the polls that [`super::compare`] sends every second, and logs changes.
 //!
-//! - A refused connection marks a member unreachable immediately, since load cannot cause it.
-//! - A slow member stays reachable until [`SILENCE_MAX`], because it may only be busy.
-//! - Nothing is logged before that time in either case, so a restart produces no warning.
+//! - A member is marked unreachable immediately if it refuses a connection, since that cannot be caused by high load.
+//! - A slow member is considered reachable until [`SILENCE_MAX`] has elapsed, because it may just be busy.
+//! - In both cases, nothing is logged until that period has elapsed, so a restart does not produce a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -17,7 +17,7 @@ use mintmark_runtime::error_text::describe_with_causes;
 use super::member_addresses::RemoteMember;
 use super::type_config::NodeId;
 
-/// How long a member may fail to respond before it counts as unreachable.
+/// How long a member may be unresponsive before it is considered unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The last contact with each member. Clones share state.
@@ -34,7 +34,7 @@ struct Shared {
 struct LastContact {
     /// Time of the last response, or of the first poll.
     since: BootInstant,
-    /// Whether it has responded, with no sign of having stopped since.
+    /// Whether the member has responded and shown no sign of stopping since then.
     is_there: bool,
     /// Whether it has been logged as unreachable.
     is_missed: bool,

@@ -2,12 +2,13 @@
 //! retries.
 //!
 //! - A command is reported as applied only after this server has applied it.
-//! - It is reported as refused only if it is in no log, or is void there. Every other outcome is unknown.
+//! - It is reported as refused only if it was never written to any log, or if the logged command is void. In all other
+//!   cases, the outcome is unknown.
 //! - It is retried only if it has an idempotency key, or if the first attempt is known to be void.
 //!
-//! A command is addressed to the leader of one term (`Command.term`), and is void in an entry of any other term. Terms
-//! never decrease along the log, so a server that has applied an entry of a later term without seeing the command knows
-//! that it will never take effect, even if messages are still in flight.
+//! A command targets the leader of a specific term (`Command.term`), and is void if it appears in an entry from any
+//! other term. Terms never decrease along the log, so once a server has applied an entry from a later term without
+//! seeing the command, the command can never take effect, even if messages are still in flight.
 
 mod batcher;
 mod format_gate;
@@ -33,11 +34,11 @@ use super::status::StatusWatch;
 use super::type_config::NodeId;
 use super::waiters::{CommandWaiter, CommandWaiters, LocallyApplied};
 
-/// Commands that may wait for a batch. Beyond it the caller is told to slow down.
+/// Maximum number of commands queued for batching. Beyond this limit, callers are told to back off.
 const QUEUE_MAX: usize = 1024;
-/// Longest command. Batches of intents, the greatest commands there are, take a tenth.
+/// Maximum command size. The largest commands, intent batches, use about a tenth of this.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
-/// Pause before a proposal is tried again; a new leader is noticed without it.
+/// Delay before retrying a proposal. A leader change is detected without waiting for this delay.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Version of the commands that this server writes.
 const COMMAND_VERSION: u32 = 1;
@@ -45,8 +46,8 @@ const COMMAND_VERSION: u32 = 1;
 /// Why a proposal has no result.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// It may have been applied, or may be yet. A retry with the same idempotency key
-    /// returns its result.
+    /// The command may have been applied, or may still be applied later. Retrying with the same idempotency key returns
+    /// its result.
     #[error("the outcome of the command is unknown")]
     OutcomeUnknown,
     /// No leader took it in time; it changes nothing.
@@ -55,10 +56,10 @@ pub enum ProposeError {
     /// Too many commands wait; it changes nothing.
     #[error("too many commands are pending")]
     Overloaded,
-    /// It is longer than the log takes; it changes nothing.
+    /// The command exceeds the log's size limit and had no effect.
     #[error("the command is too long")]
     TooLarge,
-    /// The cluster's format does not allow it yet; it changes nothing.
+    /// The cluster's format does not support the command yet, so it had no effect.
     #[error(transparent)]
     Format(#[from] FormatTooOld),
     /// This server's clock is wrong; it changes nothing.
@@ -69,7 +70,7 @@ pub enum ProposeError {
     Stopped,
 }
 
-/// A command that was applied on this server. There is one for each proposal.
+/// A proposed command that has been applied on this server. Each proposal yields one such value.
 #[derive(Debug, PartialEq)]
 pub struct AppliedProposal {
     /// The result of applying the command.
@@ -155,7 +156,7 @@ impl Proposer {
         (proposer, pending)
     }
 
-    /// Proposes a command and waits until it is applied here.
+    /// Proposes a command and waits until it has been applied locally.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -165,7 +166,8 @@ impl Proposer {
         actor: pb::Actor,
         idempotency_key: Option<[u8; 16]>,
     ) -> Result<AppliedProposal, ProposeError> {
-        // A clock that was not compared yet is no reason to refuse: the leader stamps the command by its own.
+        // Do not reject the command just because our clock has not been checked yet, since the leader timestamps it
+        // with its own clock.
         if let Some(skew) = self.clocks.check().skew() {
             return Err(ProposeError::ClockSkew(skew));
         }
@@ -207,14 +209,13 @@ impl Proposer {
             .unwrap_or(now)
     }
 
-    /// Takes a command that another member forwards. The verdict is that of this server
-    /// as leader.
+    /// Handles a command forwarded by another member, and returns the outcome determined by this server as the leader.
     pub async fn propose_forwarded(&self, command: pb::Command) -> ProposeOutcome {
         if command.encoded_len() > COMMAND_LEN_MAX {
             return ProposeOutcome::TooLarge;
         }
         let status = self.status.get();
-        // In any other term than its own the command would be void, even if this server leads again.
+        // The command is only valid in the term it was proposed for, even if this server has since been re-elected.
         if status.leader != Some(self.own) || status.term != command.term {
             let leader = status.leader;
             return ProposeOutcome::NotAccepted { leader };
@@ -277,7 +278,7 @@ struct ProposeAttempt<'a> {
 }
 
 impl ProposeAttempt<'_> {
-    /// Tries until there is an answer; the caller bounds the time.
+    /// Retries until there is an outcome. The caller is responsible for applying a timeout.
     async fn drive(
         &mut self,
         waiting: &mut CommandWaiter,
@@ -298,12 +299,12 @@ impl ProposeAttempt<'_> {
         }
     }
 
-    /// Proposes once, and finds out whether it may be proposed again.
+    /// Makes a single proposal attempt, and determines whether it is safe to retry.
     async fn attempt(&mut self) -> AttemptResult {
         let proposer = self.proposer;
         let (leader, term) = proposer.status.wait_for_leader().await;
         self.command.term = term;
-        // Until the verdict is there the command may be anywhere.
+        // Until the outcome is known, assume that the command may have been accepted.
         let earlier = std::mem::replace(&mut self.may_be_accepted, true);
         let verdict = tokio::select! {
             biased;
@@ -314,16 +315,18 @@ impl ProposeAttempt<'_> {
             Some(ProposeOutcome::Committed { log_index, result }) => {
                 return AttemptResult::Committed { log_index, result };
             }
-            // Without a key, a second copy could be applied too: wait until the first can no longer happen.
+            // Without an idempotency key, a retry could be applied twice, so wait until the first attempt can no longer
+            // take effect.
             Some(ProposeOutcome::Unknown) if self.command.idempotency_key.is_empty() => {
                 self.voided().await;
                 self.may_be_accepted = false;
             }
-            // With a key, the second copy only returns the result of the first.
+            // With an idempotency key, a duplicate just returns the result of the first attempt.
             Some(ProposeOutcome::Unknown) => {}
             None => self.may_be_accepted = false,
             Some(refused) => {
-                // This attempt changed nothing, but an earlier one still may. Then no refusal is final.
+                // This attempt had no effect, but an earlier attempt may still be applied, in which case the rejection
+                // is not final.
                 self.may_be_accepted = earlier;
                 if let Some(error) = refused.final_error().filter(|_| !earlier) {
                     return AttemptResult::Final(error);
@@ -337,7 +340,7 @@ impl ProposeAttempt<'_> {
         AttemptResult::Again
     }
 
-    /// Waits until the command, as it was last proposed, can no longer happen.
+    /// Waits until the most recent proposal of the command can no longer take effect.
     async fn voided(&self) {
         let mut progress = self.proposer.progress.clone();
         let later = progress.wait_for(|now| {

@@ -1,8 +1,8 @@
 //! Computes an upper bound on the time since a quorum last confirmed the leader.
 //!
 //! - A leader measures from when it *sent* the request that a voter acknowledged.
-//! - A follower adds the leader's reported age to the time since its own last response that the leader had seen. A
-//!   delayed message therefore increases the age and never reduces it.
+//! - A follower takes the age reported by the leader and adds the time since it sent the last response seen by the
+//!   leader. A delayed message can therefore only increase the age, never reduce it.
 //! - A report takes effect only after the follower has applied everything committed at the time of the report.
 //! - Time spent in suspend counts.
 
@@ -15,7 +15,8 @@ use mintmark_runtime::boot_instant::BootInstant;
 
 use super::type_config::{LogId, NodeId, Vote};
 
-/// Reports that wait for entries to be applied. Beyond this, the newest one is replaced.
+/// Maximum number of reports waiting for entries to be applied. Once the limit is reached, the newest report is
+/// replaced.
 const PENDING_REPORTS_MAX: usize = 64;
 /// The age that a leader reports when it cannot commit. It exceeds every limit, so followers elect another leader.
 const STUCK_LEADER_AGE: Duration = Duration::from_hours(24);
@@ -40,7 +41,7 @@ struct Inner {
     pending: VecDeque<LeaderReport>,
     /// Whether this leader cannot commit, although members may respond.
     is_stuck: bool,
-    /// A commit index of this leader that may not be applied yet, and when it was seen.
+    /// This leader's commit index, which may not have been applied yet, and the time at which it was observed.
     own_commit: Option<(u64, BootInstant)>,
 }
 
@@ -80,7 +81,7 @@ impl QuorumTracker {
         let mut inner = self.lock();
         if inner.vote.leader_id != vote.leader_id {
             inner.vote = vote;
-            // Acknowledgements given to another leader do not confirm this one.
+            // Acknowledgements sent to a previous leader do not count for the new leader.
             inner.answered.clear();
             inner.is_stuck = false;
             inner.told = None;
@@ -124,7 +125,7 @@ impl QuorumTracker {
         else {
             return;
         };
-        // A future time comes from a previous process of this server, whose clock started earlier.
+        // A timestamp in the future must come from a previous run of this server, whose clock started earlier.
         if echoed_clock_ms == 0 || as_of > inner.now() {
             return;
         }
@@ -169,7 +170,8 @@ impl QuorumTracker {
         voter_sets.all(|voters| inner.quorum_of(voters, now, None).is_some())
     }
 
-    /// An upper bound on how far a state that has applied the log through `applied` is behind the cluster's.
+    /// Returns an upper bound on how far a state lags behind the cluster, given that it has applied the log through
+    /// `applied`.
     #[must_use]
     pub fn state_age(&self, applied: Option<LogId>) -> Option<Duration> {
         self.record_applied(applied.map_or(0, |id| id.index));
@@ -195,7 +197,8 @@ impl QuorumTracker {
             .max(1)
     }
 
-    /// Returns an upper bound on the time since a quorum confirmed the leader, or `None` if none is known to have.
+    /// Returns an upper bound on the time since a quorum confirmed the leader, or `None` if there is no known
+    /// confirmation.
     #[must_use]
     pub fn time_since_quorum(&self) -> Option<Duration> {
         let inner = self.lock();
@@ -206,8 +209,8 @@ impl QuorumTracker {
         inner.leader_age(now, None)
     }
 
-    /// The age to report to `member` while leading under `vote`. The member counts as current, since it uses the report
-    /// only if it still follows that vote. With three voters, this saves the report a round trip.
+    /// Returns the age to report to `member` while leading under `vote`. The member is counted as up to date, since it
+    /// only uses the report if it still follows that vote. With three voters, this saves a round trip.
     #[must_use]
     pub fn time_since_quorum_with(&self, member: NodeId, vote: &Vote) -> Option<Duration> {
         let inner = self.lock();

@@ -24,17 +24,17 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
     /// The state before the first command.
     fn initial() -> Self;
 
-    /// Returns false for a command that only a newer server can apply.
+    /// Returns false if the command can only be applied by a newer server.
     fn is_known_command(command: &pb::Command) -> bool;
 
-    /// Returns the first format in which this actor's command may be written to the log.
+    /// Returns the minimum format required to write this actor's command to the log.
     fn min_format(actor: &pb::Actor, body: &pb::command::Body) -> u32;
 
     /// Returns the format that all members use. It never decreases.
     fn format_version(&self) -> u32;
 
-    /// Applies the command with this number. Numbers rise by one and are never used
-    /// twice; they are the same on every member.
+    /// Applies the command with the given index. Indexes are consecutive, are never reused, and are the same on every
+    /// member.
     fn apply(&mut self, index: u64, command: &pb::Command) -> AppliedCommand;
 
     /// Encodes the whole state deterministically.
@@ -55,7 +55,7 @@ pub trait ReplicatedState: Sized + Send + Sync + 'static {
     /// Root of the audit tree (RFC 6962).
     fn audit_root(&self) -> [u8; 32];
 
-    /// Whether every release that can decode this state also reads the compact layout of the audit log.
+    /// Whether every release that can decode this state also supports the compact audit log layout.
     fn allows_compact_audit_log(&self) -> bool {
         false
     }

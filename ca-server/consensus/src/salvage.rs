@@ -24,7 +24,8 @@ pub struct SalvagedMember {
     _lock: Box<dyn DiskLock>,
 }
 
-/// Applies the member's entire log, including uncommitted entries, since no quorum remains to decide on them.
+/// Applies the member's entire log, including uncommitted entries, since there is no longer a quorum to commit or
+/// discard them.
 ///
 /// # Errors
 /// Fails if the stores are unusable.

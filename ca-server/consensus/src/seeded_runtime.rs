@@ -1,7 +1,7 @@
 //! A tokio runtime for openraft whose randomness is seeded from `Host.entropy`, so that simulations are reproducible.
 //!
-//! Code inside [`SeededRuntime::run_seeded`] uses only that seed, and each task that it spawns gets a derived one. The
-//! values only stagger elections and must not be used for secrets.
+//! Code inside [`SeededRuntime::run_seeded`] uses only that seed, and each task that it spawns gets a derived seed. The
+//! random values are only used to stagger elections and must not be used for secrets.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -15,8 +15,9 @@ tokio::task_local! {
     static DRAWS: RefCell<SmallRng>;
 }
 
-/// Replaces the library's shorter timeouts. It would cancel `AppendEntries` after one heartbeat interval and `Vote` after
-/// one election timeout, however far away the member is. [`super::network`] sets the real deadlines.
+/// Lower bound applied to openraft's timeouts. Without it, openraft would cancel `AppendEntries` after one heartbeat
+/// interval and `Vote` after one election timeout, regardless of network latency. The actual deadlines are set in
+/// [`super::network`].
 const LIBRARY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// Tokio, except for random numbers and timeouts.

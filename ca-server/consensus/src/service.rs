@@ -79,7 +79,7 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Proposes another member's command, unless the cluster's format does not allow it.
+    /// Proposes a command forwarded by another member, unless the cluster's format does not support it.
     async fn propose_forwarded(&self, command: pb::Command) -> ProposeOutcome {
         let catch_up = async {
             let index = self.reads.confirm().await.map_err(drop)?;
@@ -136,7 +136,8 @@ impl PeerService {
         response
     }
 
-    /// Hands a request to the library. A heartbeat that is certain to succeed does not wait for its response.
+    /// Passes a request to openraft. Heartbeats that are certain to succeed are acknowledged without waiting for
+    /// openraft's response.
     async fn append(
         &self,
         message: AppendEntriesRequest<TypeConfig>,
@@ -164,7 +165,7 @@ impl PeerService {
         age: Option<Duration>,
         echo_ms: u64,
     ) {
-        // A new leader knows the commit index only when an entry of its own term is committed.
+        // A new leader knows the commit index only after an entry from its own term has been committed.
         let committed = committed.filter(|id| id.leader_id == vote.leader_id);
         if let (Some(age), Some(committed)) = (age, committed) {
             self.quorum
@@ -293,7 +294,7 @@ impl Peer for PeerService {
         let message = convert::append_request_from_pb(message).map_err(malformed)?;
         let (vote, committed) = (message.vote, message.leader_commit);
         let known_vote = self.log.vote();
-        // Before the library sees the message: it may be waiting for the disk.
+        // Record the contact before passing the message to openraft, which may be blocked on disk I/O.
         if known_vote <= Some(vote) {
             self.detector.record_leader_contact(age);
         }
@@ -301,7 +302,7 @@ impl Peer for PeerService {
             self.record_leader_report(vote, committed, age, echo_ms);
         }
         let answer = self.append(message).await?;
-        // A deposed leader's report says nothing about the current quorum.
+        // Ignore reports from a deposed leader, because they do not reflect the current quorum.
         if known_vote != Some(vote) && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.record_leader_report(vote, committed, age, echo_ms);
         }
@@ -362,7 +363,8 @@ impl Peer for PeerService {
             ));
         }
         if !self.auth.is_known_member(node) {
-            // It may have been removed, or the list here is behind. Not accepted: it tries again.
+            // The caller may have been removed, or the local member list may be stale. Respond with "not accepted" so
+            // that the caller retries.
             let unheard = ProposeOutcome::NotAccepted { leader: None };
             return Ok(self.answer(unheard.into_pb()));
         }

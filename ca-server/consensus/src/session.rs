@@ -2,8 +2,8 @@
 //! openraft exchanges any message with them.
 //!
 //! - Calls are accepted only between two processes that have exchanged Hello since both started.
-//! - A member is rejected permanently if it presents a different store, or a log that ends before an entry that it
-//!   acknowledged to us, unless a later leader may have truncated that entry.
+//! - A member is rejected permanently if it presents a different store, or if its log is missing an entry that it
+//!   acknowledged to us. The exception is an entry that a later leader may have truncated.
 //!
 //! Certificates are checked in [`super::auth`].
 
@@ -64,7 +64,7 @@ pub enum PeerRefusal {
         /// The member that responded.
         found: NodeId,
     },
-    /// Its store was replaced, so the votes and log entries that it had confirmed are gone.
+    /// The member's store was replaced, so the votes and log entries that it had acknowledged are lost.
     #[error(
         "the store of member {node} has changed: its disk was wiped or replaced; remove it and admit it under a \
          new id"
@@ -148,9 +148,9 @@ pub enum ExpulsionReason {
 pub struct OwnInstance {
     pub node_id: NodeId,
     pub cluster_id: ClusterId,
-    /// Random ID of the store; a replaced disk gets another one.
+    /// Random ID of the store, which changes when the disk is replaced.
     pub incarnation: InstanceId,
-    /// Random ID of the process; it changes with every start.
+    /// Random ID of the process, which changes on every restart.
     pub boot: InstanceId,
 }
 
@@ -279,13 +279,13 @@ impl PeerSessions {
         let peer = peers.entry(node).or_default();
         if peer.met != Some(boot) {
             peer.met = Some(boot);
-            // Its clock restarts with its process, so earlier readings are meaningless.
+            // The peer's clock is reset when its process restarts, so earlier readings are no longer valid.
             peer.echo_ms = 0;
         }
         Ok(())
     }
 
-    /// Returns the process of `node` that completed Hello, if any.
+    /// Returns the ID of the process that completed the Hello exchange for `node`, if any.
     #[must_use]
     pub fn peer_instance(&self, node: NodeId) -> Option<InstanceId> {
         self.peers().get(&node)?.met
@@ -298,7 +298,7 @@ impl PeerSessions {
         }
     }
 
-    /// Records that `node` acknowledged the log through `log_id` while this member led under `vote`.
+    /// Records that `node` acknowledged the log up to `log_id` while this member was the leader under `vote`.
     ///
     /// # Errors
     /// Fails if the record cannot be persisted.
@@ -314,7 +314,7 @@ impl PeerSessions {
                 return Ok(());
             };
             let before = peer.memory.clone();
-            // Settle the previous acknowledgement first, so that its committed part is not lost.
+            // Record the committed part of the previous acknowledgement first, so that it is not lost.
             peer.settle(&self.0.log);
             peer.hear(log_id, vote);
             peer.settle(&self.0.log);
@@ -340,7 +340,7 @@ impl PeerSessions {
         self.peers().get(&node).map_or(0, |peer| peer.echo_ms)
     }
 
-    /// Adds this member's identity to a response, or to a request for the process `session`.
+    /// Adds this member's identity to a response, or to a request addressed to the process identified by `session`.
     pub fn write_metadata(&self, metadata: &mut MetadataMap, session: Option<InstanceId>) {
         let own = &self.0.instance;
         metadata.insert(NODE, MetadataValue::from(own.node_id));
@@ -375,8 +375,8 @@ impl PeerSessions {
         Ok(node)
     }
 
-    /// Checks that a response comes from the process of `node` that completed Hello. Any process of `node` may respond
-    /// to a Hello.
+    /// Checks that a response comes from the same `node` process that completed the Hello exchange. The response to a
+    /// Hello itself may come from any process of `node`.
     ///
     /// # Errors
     /// Fails if the responder is rejected.
@@ -409,7 +409,7 @@ impl PeerSessions {
             return Err(PeerRefusal::ClusterIdMismatch { node });
         }
         if node == self.0.instance.node_id {
-            // A wrong address made us call ourselves, which would make openraft panic.
+            // A misconfigured address points back to this server. Calling ourselves would make openraft panic.
             return Err(PeerRefusal::WrongNode {
                 expected: 0,
                 found: node,
@@ -441,7 +441,7 @@ pub enum HelloError {
 }
 
 impl KnownPeer {
-    /// Returns the last entry that the peer acknowledged to this member as leader, and the vote at that time.
+    /// Returns the last entry that the peer acknowledged while this member was the leader, and the vote at that time.
     fn acknowledged(&self) -> Option<(LogId, Vote)> {
         let log_id = convert::log_id_from_pb(self.memory.acknowledged?).ok()?;
         let vote = convert::vote_from_pb(self.memory.vote).ok()?;
@@ -479,9 +479,9 @@ impl KnownPeer {
 
     /// Returns true if a log that ends at `last`, under `vote`, is missing acknowledged entries.
     ///
-    /// Committed entries are never truncated. A later leader may truncate uncommitted ones, but the member then has
-    /// that leader's vote (Raft, section 5.3). A log superseded by a snapshot stays on disk until the snapshot is
-    /// stored.
+    /// Committed entries are never truncated. A later leader may truncate uncommitted entries, but in that case the
+    /// member has stored that leader's vote (Raft, section 5.3). A log superseded by a snapshot stays on disk until the
+    /// snapshot is stored.
     fn has_lost(&self, last: Option<LogId>, vote: Option<Vote>) -> bool {
         let no_later_leader = |led: Vote| vote.is_none_or(|vote| vote.leader_id <= led.leader_id);
         last < self.committed()
@@ -501,8 +501,9 @@ impl KnownPeer {
         if self.memory.incarnation != incarnation {
             return Err(PeerRefusal::DiskWiped { node });
         }
-        // A known process cannot have lost entries. It may have acknowledged more since it built this Hello, even to
-        // our previous process, because a Hello can be delayed across our restart.
+        // A process that we already know cannot have lost entries. Its Hello may be outdated, though: a Hello can be
+        // delayed across our restart, and the peer may since have acknowledged more entries, even to our previous
+        // process.
         if self.met == Some(boot) || self.memory.boot == boot {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! Delivery progress of the shared audit sinks, per sink and log, exchanged through [`super::compare`].
 //!
-//! Progress never moves backward and is accepted only from the leader. No more sinks are tracked than can be
-//! configured.
+//! Progress is monotonic and is accepted only from the leader. The number of tracked sinks is capped at the number that
+//! can be configured.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ impl SharedSinkProgress {
         }
     }
 
-    /// Returns the first leaf of `log_origin` that a sink is not known to have received.
+    /// Returns the first leaf of `log_origin` whose delivery to the sink has not been confirmed.
     #[must_use]
     pub fn next_leaf(&self, sink: &str, log_origin: &str) -> u64 {
         let key = (sink.to_owned(), log_origin.to_owned());

@@ -1,14 +1,14 @@
 //! An in-memory snapshot, as sent to peers and stored in checkpoints.
 //!
-//! It is one encoded `SnapshotContent`, which readers share without copying. Audit leaves are fetched separately
-//! ([`super::backfill`]).
+//! A snapshot is a single encoded `SnapshotContent`, which readers share without copying. Audit leaves are fetched
+//! separately ([`super::backfill`]).
 
 use std::fmt;
 
 use bytes::Bytes;
 
-/// Longest snapshot that is sent or accepted. A million entries take about half a
-/// gigabyte; a peer that announces more is broken or hostile.
+/// Maximum size of a snapshot that is sent or accepted. A million entries take about half a gigabyte, so a peer that
+/// announces a size above this limit is faulty or malicious.
 pub const SNAPSHOT_LEN_MAX: u64 = 2 * 1024 * 1024 * 1024;
 
 /// Encoded `SnapshotContent`.

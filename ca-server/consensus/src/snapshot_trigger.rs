@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_runtime::task::periodic::LoopWaker;
 
-/// Log bytes allowed after a small snapshot. Replaying them takes a fraction of a second.
+/// Minimum number of log bytes between snapshots. Replaying this much takes a fraction of a second.
 const LOG_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Bytes between samples of the log's size.
 const SAMPLE_INTERVAL_BYTES: u64 = LOG_BYTES_MIN / 16;
@@ -31,7 +31,7 @@ struct Inner {
     limit: u64,
     /// Samples of (log index, `applied`) since the last snapshot.
     notes: VecDeque<(u64, u64)>,
-    /// Whether a snapshot has been requested since the last one.
+    /// Whether a new snapshot has already been requested.
     asked: bool,
 }
 

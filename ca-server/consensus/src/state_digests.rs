@@ -1,11 +1,11 @@
 //! Compares state digests between members, so that a member that diverges from the majority stops.
 //!
-//! A digest holds the audit tree's size and root, and periodically a hash of the whole state. [`super::compare`]
-//! exchanges them, and [`super::consensus`] performs the stop.
+//! A digest contains the audit tree's size and root, and periodically a hash of the full state. [`super::compare`]
+//! exchanges digests, and [`super::consensus`] stops the server.
 //!
 //! - Only digests of the same log entry are compared.
-//! - After a mismatch, a server stops unless a majority of voters is shown to agree with it, and stops immediately if
-//!   that has become impossible.
+//! - After a mismatch, a server stops unless a majority of voters confirms its state. It stops immediately if a
+//!   majority can no longer be reached.
 //! - Memory use is bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 use super::type_config::NodeId;
 
-/// Number of recent digests kept, a few seconds' worth. A member that lags further keeps the digests that it received
-/// and compares them after catching up.
+/// Number of recent digests to retain, which covers a few seconds. A member that lags further behind stores the digests
+/// it receives and compares them after catching up.
 const RECENT_DIGESTS_MAX: usize = 4096;
 /// Number of full-state digests kept.
 const FULL_DIGESTS_MAX: usize = 4;
@@ -84,7 +84,7 @@ impl StateDigest {
         (self.audit_size, self.audit_root) == (other.audit_size, other.audit_root)
     }
 
-    /// Returns true if two digests of the same entry match in all fields that both have.
+    /// Returns true if two digests for the same entry match in every field that is present in both.
     fn agrees(&self, other: &Self) -> bool {
         let digests = (self.state_sha256, other.state_sha256);
         let same_state = match digests {
@@ -95,7 +95,7 @@ impl StateDigest {
     }
 }
 
-/// Two members applied the same log, and have different states.
+/// Two members applied the same log but arrived at different states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "after log entry {} this server has {own}, and member {node} has {theirs}", own.log_index
@@ -109,17 +109,17 @@ pub struct Divergence {
 /// Comparison results for another member.
 #[derive(Debug, Default)]
 struct MemberDigests {
-    /// The last entry after which the audit trees were equal.
+    /// The last entry at which the audit trees matched.
     tree_agreed: Option<u64>,
-    /// The last entry after which the whole states were equal.
+    /// The last entry at which the full states matched.
     state_agreed: Option<u64>,
     differs: Option<(Divergence, Instant)>,
-    /// The first digests that it sent for an entry that is not applied here yet: one without and one with the whole
-    /// state.
+    /// The earliest digests received from the member for entries not yet applied locally: one without and one with the
+    /// full-state hash.
     waiting: [Option<StateDigest>; 2],
 }
 
-/// This member's digests and the results of comparing them with its peers'. Clones share state.
+/// This member's digests and the results of comparing them with peer digests. Clones share state.
 #[derive(Clone)]
 pub struct StateDigests(Arc<Shared>);
 
@@ -156,8 +156,8 @@ impl StateDigests {
         }))
     }
 
-    /// Returns true if the whole state is hashed after this entry. All members must pick the same entries for the
-    /// digests to be comparable. They coincide with openraft's snapshots, so the state is encoded once for both.
+    /// Returns true if the full state is hashed after this entry. All members must pick the same entries so that
+    /// digests are comparable. These entries coincide with openraft's snapshots, so the state is encoded only once.
     #[must_use]
     pub fn wants_full_digest(&self, log_index: u64) -> bool {
         log_index
@@ -171,7 +171,7 @@ impl StateDigests {
         self.0.full_digest_interval
     }
 
-    /// Gives distant or slow members this much longer to agree.
+    /// Sets the extra time that distant or slow members have to confirm this server's state.
     pub fn set_latency_allowance(&self, allowance: Duration) {
         self.lock().agreement_time = AGREEMENT_TIME.saturating_add(allowance);
     }
@@ -201,7 +201,7 @@ impl StateDigests {
         self.record_applied(digest);
     }
 
-    /// Returns the digests to send to peers: the latest, and the latest full-state one.
+    /// Returns the digests to send to peers: the latest digest and the latest full-state digest.
     #[must_use]
     pub fn latest_own_digests(&self) -> Vec<StateDigest> {
         let inner = self.lock();
@@ -326,15 +326,15 @@ impl Inner {
                 let waited = now.saturating_duration_since(*since);
                 let agreeing = self.count(|seen| seen.vouches_for(divergence));
                 let hopeful = self.count(|seen| seen.differs.is_none());
-                // At once if no majority can agree any more. Otherwise slow members get some time to show that they
-                // do.
+                // Stop immediately if a majority can no longer agree. Otherwise, allow slow members some time to
+                // confirm our state.
                 agreeing.is_none() && (hopeful.is_none() || waited >= self.agreement_time)
             })
             .map(|(divergence, _)| *divergence)
             .next()
     }
 
-    /// How many voters, this member included, satisfy `holds`; `None` if they are not a majority.
+    /// Counts the voters that satisfy `holds`, including this member. Returns `None` if they are not a majority.
     fn count(&self, holds: impl Fn(&MemberDigests) -> bool) -> Option<usize> {
         let unseen = MemberDigests::default();
         let counted = self.voters.iter().filter(|voter| {
@@ -381,8 +381,8 @@ impl MemberDigests {
         }
     }
 
-    /// Returns true if this member matched us, in the part that diverged, at that entry or later. A later match
-    /// suffices because diverged states never converge.
+    /// Returns true if this member agreed with us on the diverged part of the state, at or after the entry where it
+    /// diverged. A later match suffices because diverged states never converge.
     fn vouches_for(&self, divergence: &Divergence) -> bool {
         let agreed = if divergence.own.same_tree(&divergence.theirs) {
             self.state_agreed

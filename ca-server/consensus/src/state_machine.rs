@@ -72,11 +72,12 @@ impl<S> Clone for StateMachine<S> {
 struct Shared<S> {
     core: RwLock<MachineState<S>>,
     checkpoints: CheckpointStore,
-    /// What the checkpoint on disk covers. A snapshot that was built while a newer one
-    /// was installed must not replace it: the log between them may be purged.
+    /// The last log ID covered by the on-disk checkpoint. A snapshot built while a newer snapshot was being installed
+    /// must not overwrite the checkpoint, because the log between the two may have been purged.
     saved: tokio::sync::Mutex<Option<LogId>>,
     leaves: LeafStore,
-    /// Held while an entry is applied and its leaves are handed over: a state must not be saved before its leaves.
+    /// Held while an entry is applied and its leaves are passed to the leaf store, so that the state is never saved
+    /// before its leaves.
     applying: tokio::sync::Mutex<()>,
     command_waiters: CommandWaiters,
     digests: StateDigests,
@@ -93,7 +94,8 @@ struct Shared<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ApplyProgress {
     pub applied: Option<LogId>,
-    /// Number of snapshots installed. Each may have included our proposals without applying them individually.
+    /// Number of snapshots installed. A snapshot may include our own proposals, which are then never applied
+    /// individually.
     pub snapshots_installed: u64,
 }
 
@@ -110,10 +112,10 @@ struct MachineState<S> {
     command_index: u64,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// False after an entry was only partly applied. Such a state is never saved, because replay would apply that part
-    /// twice.
+    /// False if an entry was only partially applied. The state is then never saved, because replay would apply part of
+    /// the entry twice.
     whole: bool,
-    /// The first entry after which the state is known to allow the compact layout of the audit log.
+    /// The first entry after which the state is known to support the compact audit log layout.
     compact_since: Option<LogId>,
 }
 
@@ -239,7 +241,8 @@ impl<S: ReplicatedState> StateMachine<S> {
         work(&core)
     }
 
-    /// The standard lock admits no new readers while a writer waits, so only those already inside delay this.
+    /// The standard library's lock blocks new readers while a writer is waiting, so this call waits only for current
+    /// readers.
     fn lock_for_writing(&self) -> RwLockWriteGuard<'_, MachineState<S>> {
         let core = self.0.core.try_write().ok();
         core.unwrap_or_else(|| {
@@ -249,7 +252,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         })
     }
 
-    /// Encodes the whole state, which takes long in a large cluster.
+    /// Encodes the full state, which is slow in a large cluster.
     fn encode_snapshot(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
         without_blocking_priority_tasks(|| self.with_core(MachineState::snapshot))
     }
@@ -269,7 +272,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         for (first, leaves) in done.leaves {
             if let Err(error) = self.0.leaves.append(first, leaves).await {
                 let mut core = self.0.core.write().unwrap_or_else(PoisonError::into_inner);
-                // A saved state must never count leaves that are not on disk.
+                // A saved state must never refer to leaves that are not on disk.
                 core.whole = false;
                 return Err(error.into());
             }
@@ -307,7 +310,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         digested.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the state to snapshot: the encoding from the last digest if it is recent, otherwise a new one.
+    /// Returns the encoded state for a snapshot, reusing the encoding from the last digest if it is recent.
     fn content(&self) -> Result<(SnapshotMeta, Bytes), StateMachineError> {
         let lately = self.digested().take().filter(|(meta, _)| {
             let applied = self.with_core(|core| core.applied).map(|id| id.index);
@@ -344,7 +347,7 @@ impl<S: ReplicatedState> StateMachine<S> {
             let _applying = self.0.applying.lock().await;
             self.content()?
         };
-        // After a checkpoint, the log may be purged, and it holds the only other copy of the leaves.
+        // Flush first, because the log holds the only other copy of the leaves and may be purged after a checkpoint.
         self.0.leaves.flush().await?;
         self.save_checkpoint(&meta, content.clone()).await?;
         Ok(Snapshot {
@@ -364,7 +367,8 @@ impl<S: ReplicatedState> StateMachine<S> {
             self.0.checkpoints.save(head_of(meta), content).await?;
             *saved = meta.last_log_id;
         }
-        // Not earlier: an older release refuses this checkpoint before it reads a leaf, but would replay a log.
+        // Switch layouts only after the checkpoint is saved. An older release rejects this checkpoint before reading
+        // any leaves, but would still replay a log.
         let compact_since = self.with_core(|core| core.compact_since);
         if compact_since.is_some() && compact_since <= *saved {
             self.0.leaves.enable_compact_layout();
@@ -381,7 +385,7 @@ impl<S: ReplicatedState> StateMachine<S> {
         })?;
         let size = core.state.audit_size();
         let mark = core.mark();
-        // The checkpoint replaces the log, from which unflushed leaves would be recovered.
+        // Flush first, because unflushed leaves are recovered from the log, which the checkpoint replaces.
         self.0.leaves.flush().await?;
         self.save_checkpoint(meta, content).await?;
         if core.compact_since.is_some() {

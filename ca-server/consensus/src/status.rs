@@ -1,7 +1,7 @@
 //! Publishes role, leader, term and membership through a single watch channel.
 //!
-//! Each value is a consistent snapshot. openraft's metrics are copied and released immediately, since holding them
-//! blocks it.
+//! Each value is a consistent snapshot. openraft's metrics are copied and released immediately, because holding a
+//! reference to them blocks openraft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use super::quorum::QuorumTracker;
 use super::state_digests::StateDigests;
 use super::type_config::{NodeId, RaftMetrics};
 
-/// How many entries a member may lack and still count as caught up: commits have to wait until it has them.
+/// Maximum number of entries by which a member may lag and still be considered caught up. Commits have to wait until
+/// the member has received these entries.
 const LAG_MAX: u64 = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -60,7 +61,7 @@ pub struct RaftStatus {
 }
 
 impl RaftStatus {
-    /// On the leader: whether a member has nearly all of the log.
+    /// Returns true if a member has replicated nearly all of the log. Meaningful only on the leader.
     #[must_use]
     pub fn has_caught_up(&self, node: NodeId) -> bool {
         let has = self.replicated_through.get(&node).copied().flatten();
@@ -92,7 +93,7 @@ impl RaftStatus {
         Some(RemoteMember { node, address })
     }
 
-    /// During a pre-vote the library still follows the leader that has gone silent.
+    /// During a pre-vote, openraft still follows the unresponsive leader.
     fn with_suspicion(mut self, is_leader_suspected: bool) -> Self {
         if is_leader_suspected && self.role == RaftRole::Follower {
             self.role = RaftRole::Candidate;
@@ -219,7 +220,7 @@ impl StatusWatch {
         *self.position.borrow()
     }
 
-    /// Waits until there is a leader whose address is known; also returns its term.
+    /// Waits for a leader with a known address, and returns the leader and its term.
     pub async fn wait_for_leader(&self) -> (RemoteMember, u64) {
         let mut status = self.status.clone();
         loop {

@@ -2,7 +2,7 @@
 //!
 //! - Every record has a version and a CRC32C over its location and content.
 //! - A transaction is durable when it returns.
-//! - Damage is reported with the record's name, and never repaired by dropping committed data.
+//! - Corruption is reported with the name of the record, and is never repaired by dropping committed data.
 //! - A file is never written again after a failed write or sync.
 
 pub mod checkpoint;
@@ -108,7 +108,7 @@ impl StorePaths {
         self.folder.join("lock")
     }
 
-    /// Identifies the directory's owner. It is read before any store is opened.
+    /// The file that identifies the directory's owner. It is read before any store is opened.
     #[must_use]
     pub fn owner_file(&self) -> PathBuf {
         self.folder.join("owner")

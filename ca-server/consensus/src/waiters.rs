@@ -1,6 +1,6 @@
 //! Delivers a command's result to its proposer ([`super::propose`]) when it is applied locally.
 //!
-//! Each waiter is notified once. Replayed commands from a previous run of this server notify no waiter.
+//! Each waiter is notified once. Commands replayed from a previous run of this server do not trigger notifications.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -5,7 +5,7 @@ use mintmark_state::changes::is_continuation;
 
 use crate::detection::pattern::matches_pattern;
 
-/// The actions of audit events, apart from continuations and denied API methods.
+/// All audit event actions, except for continuations and denied API methods.
 const ACTIONS: &str = "\
     agent.adopt agent.attest agent.ban agent.evict agent.replace-key agent.resume approvals.change audit.lost \
     authenticator.add authenticator.withdraw authority.activate authority.adopt authority.append authority.import \
@@ -26,11 +26,12 @@ const ACTIONS: &str = "\
     token.revoke tpm.create tpm.delete trust-domain-key.confirm trust-domain-key.prepare vault.drop vault.put \
     vault.rekey vault.reseal vault.wrap wit.issue witnesses.change x509.issue";
 
-/// The first parts of API method names, such as `agent.BanAgent`. An authorization failure has one as its action.
+/// The service prefixes of API method names such as `agent.BanAgent`. Authorization failures use the method name as
+/// their action.
 const API_SERVICES: &str =
     "agent bundle debug entry localauthority logger svid trustdomain mintmark";
 
-/// Explains why no audit event has an action that matches this name or wildcard pattern.
+/// Returns an explanation if this name or wildcard pattern does not match any known audit action.
 #[must_use]
 pub fn unknown_action(pattern: &str) -> Option<String> {
     let actions: Vec<&str> = ACTIONS.split_whitespace().collect();

@@ -1,7 +1,7 @@
 //! Detects suspicious activity in the audit log, using the rules parsed by `rule`.
 //!
-//! Events are processed once and in order. The detector has no clock, so the same events produce the same findings in
-//! the CLI and in a server. Memory use is bounded regardless of the log's contents.
+//! Events are processed once and in order. The detector does not read the clock, so the same events produce the same
+//! findings in the CLI and on a server. Memory use is bounded regardless of the log's contents.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -137,7 +137,7 @@ fn make_room<T>(parties: &mut BTreeMap<String, T>, counts: impl Fn(&T) -> bool) 
         return;
     }
     parties.retain(|_, party| counts(party));
-    // Otherwise each of the next few parties would trigger another scan.
+    // Without this, the next few new parties would each trigger another scan.
     if parties.len() > PARTIES_MAX / 2 {
         parties.clear();
     }

@@ -1,8 +1,8 @@
 //! The JSON representation of an audit event, as printed by `mintmark audit tail -o json` and sent to sinks.
 //!
 //! Times are RFC 3339 in UTC, bytes are lowercase hex, and fields that do not apply are omitted. The tree hashes the
-//! canonical protobuf encoding, not this one, but a document is lossless: the leaves and the tree can be recomputed
-//! from documents alone.
+//! canonical protobuf encoding rather than the JSON, but the conversion is lossless, so the leaves and the tree can be
+//! recomputed from the documents alone.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::OPERATOR_PREFIX;
@@ -17,7 +17,7 @@ pub const HIDDEN_ID_PREFIX: &str = "hidden:";
 
 const SUMMARY_SUFFIX: &str = " more within a minute)";
 
-/// Returns the reason of an event that summarizes repeated denials.
+/// Formats the reason for an event that summarizes repeated denials.
 #[must_use]
 pub fn summary_reason(reason: &str, repeats: u64) -> String {
     format!("{reason} ({repeats}{SUMMARY_SUFFIX}")
@@ -53,7 +53,7 @@ pub enum DocumentError {
 /// Decodes the leaf at `index`.
 ///
 /// # Errors
-/// If the bytes are not a leaf, have a different index, or are not canonical.
+/// Fails if the bytes are not a valid leaf, have a different index, or are not canonically encoded.
 pub fn decode_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, DocumentError> {
     let leaf =
         wire::Leaf::decode(bytes).map_err(|source| DocumentError::NotALeaf { index, source })?;
@@ -136,7 +136,8 @@ struct FieldDocument {
 }
 
 impl FieldDocument {
-    /// Returns true for fields that cannot name anything. All others are hidden, including future ones.
+    /// Returns true for fields that cannot contain identifying information. All other fields are hidden, including any
+    /// added in the future.
     fn is_anonymous(&self) -> bool {
         let plain = [
             "admin",
@@ -298,10 +299,10 @@ impl LeafDocument {
         self.decision == DECISION_DENIED
     }
 
-    /// Redacts every field that could reveal or confirm a hidden SPIFFE ID, other than the ID itself. This covers
+    /// Redacts every field that could reveal or confirm a hidden SPIFFE ID, other than the ID itself. This includes
     /// hashes and serial numbers, which also appear in SVIDs or can be computed for a guessed ID, and names that are
-    /// part of an ID or resemble one. Without them, a guess cannot be checked against the leaf's hash, provided that
-    /// the leaf contains something random.
+    /// part of an ID or resemble an ID. With these fields removed, a guess cannot be checked against the leaf hash,
+    /// provided that the leaf contains some random data.
     pub fn hide_spiffe_ids(
         &mut self,
         trust_domain: &str,

@@ -6,19 +6,21 @@ use mintmark_proto::mintmark::cluster::v1::AuditGrowth;
 use mintmark_proto::mintmark::state::v1::Settings;
 
 const DAY_SECONDS: u64 = 24 * 3_600;
-/// Disk usage of an erased leaf: its hash, time and action, and its place in the tiles and the search index.
+/// Disk usage of an erased leaf, including its hash, time and action, and its entries in the tiles and the search
+/// index.
 pub const ERASED_LEAF_BYTES: u64 = 100;
 
-/// The retention period that forecasts use: that of issuances, which are nearly all of a large log.
+/// The retention period used for forecasts. This is the period for issuance events, which make up nearly all of a large
+/// log.
 #[must_use]
 pub fn retention_period(settings: Option<&Settings>) -> Option<Duration> {
     let seconds = settings?.keep_issuances_seconds;
     (seconds != 0).then(|| Duration::from_secs(seconds))
 }
 
-/// The time until the log has used up `free_bytes`, or `None` if it does not grow.
+/// Returns the time until the log consumes `free_bytes`, or `None` if the log is not growing.
 ///
-/// Retention slows growth but does not end it, because the hash of an erased leaf stays.
+/// Retention slows growth but does not stop it, because the hashes of erased leaves are kept.
 #[must_use]
 pub fn time_until_full(
     growth: &AuditGrowth,
@@ -27,7 +29,7 @@ pub fn time_until_full(
 ) -> Option<Duration> {
     let retention = retention.filter(|_| !growth.erasure_behind);
     let per_day = u128::from(growth.leaves_per_day);
-    // Leaves that are still to come before each new one is matched by one that is erased.
+    // Number of leaves that will be appended before the erasure rate catches up with the append rate.
     let before_erasure = retention.map_or(u128::MAX, |retention| {
         let kept = per_day * u128::from(retention.as_secs()) / u128::from(DAY_SECONDS);
         kept.saturating_sub(growth.retained_leaves.into())

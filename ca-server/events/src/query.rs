@@ -53,7 +53,7 @@ impl LeafQuery {
             && self.is_held(leaf)
     }
 
-    /// Returns true if the leaf's SVID had not expired at the queried time, if there is one.
+    /// Returns true if the leaf's SVID had not expired at the queried time, or if the query specifies no time.
     fn is_held(&self, leaf: &Leaf) -> bool {
         let Some(at) = self.svid_valid_at() else {
             return true;

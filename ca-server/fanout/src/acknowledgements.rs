@@ -33,7 +33,7 @@ const PIN_LENGTH: usize = 32;
 pub struct ServedVersion {
     /// The bundle that it serves.
     pub bundle_sequence: u64,
-    /// The agent holds no SVID of any authority tainted up to this position. `None` if it still may.
+    /// The position up to which the agent holds no SVIDs from tainted authorities, or `None` if it may still hold some.
     pub taint_cleared_up_to: Option<StatePosition>,
 }
 
@@ -140,9 +140,9 @@ impl AcknowledgementQueue {
         }
     }
 
-    /// Requeues a batch that could not be proposed, unless the agent has sent something newer. A poll that may have
-    /// been recorded is dropped: recording it twice would count as a second poll, which confirms receipt of the first
-    /// response.
+    /// Requeues a batch that could not be proposed, unless the agent has since sent newer data. Polls that may already
+    /// have been recorded are dropped, because a duplicate would count as a second poll and wrongly confirm receipt of
+    /// the first response.
     fn put_back(&self, gathered: PendingAcknowledgements, recorded: bool) {
         let mut waiting = self.lock();
         let kept = gathered
@@ -166,7 +166,7 @@ impl AcknowledgementQueue {
 impl PendingAcknowledgements {
     /// Drops acknowledgements that would change nothing.
     fn retain(&mut self, state: &State) {
-        // Agents have nothing to replace until an authority is tainted, and older formats lack the field.
+        // Agents have no SVIDs to replace until an authority is tainted, and older formats do not have this field.
         let last_taint = state.latest_taint_log_index();
         self.bundles.retain(|agent, new| {
             state.agent_record(agent).is_some_and(|node| {

@@ -1,7 +1,8 @@
-//! The one task that decides which streams to wake: after commands, expiries, and changes of staleness.
+//! The single task that decides which streams to wake when a command is applied, something expires, or the server's
+//! staleness changes.
 //!
-//! It wakes a few streams at a time and then yields. Waking all at once would fill the runtime's queue, and a denial,
-//! a request or a Raft message would wait for the whole broadcast.
+//! The task wakes streams in small batches and yields between them. Waking all streams at once would fill the runtime's
+//! queue, and delay denials, requests and Raft messages until the broadcast had finished.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,10 +20,11 @@ use tokio_util::sync::CancellationToken;
 use super::shared_update::SharedUpdate;
 use super::{EVENTS_PER_ROUND, PushStreams, STALENESS_CHECK_INTERVAL, is_stale};
 
-/// Streams woken between two yields. Each causes about four polls, and Tokio resumes a yielding task after at most 61.
+/// Number of streams woken between yields. Each wake-up causes about four polls, and Tokio resumes a yielding task
+/// after at most 61 polls.
 const WAKES_PER_YIELD: usize = 8;
-/// After examining this many agents, the hub wakes one stream before it examines the state again. Otherwise a steady
-/// flow of changes to shared entries would keep it from waking any.
+/// Number of agents that the hub examines before it must wake a stream. Without this limit, continuous changes to
+/// shared entries would starve the streams.
 const VISITS_PER_WAKE: usize = 64;
 
 pub(super) struct Hub {
@@ -132,7 +134,7 @@ impl Hub {
     fn check_staleness(&self) {
         let stale = is_stale(self.consensus.time_since_quorum());
         if self.streams.0.stale.swap(stale, Ordering::SeqCst) != stale {
-            // A stale server cannot deliver denials, so its agents must look for another one.
+            // A stale server cannot deliver denials, so its agents must fail over to another server.
             self.streams.lock().wakes.push_all(Urgency::BroadcastDenial);
         }
     }

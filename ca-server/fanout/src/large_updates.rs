@@ -1,18 +1,18 @@
-//! Bounds the memory of large updates that agents have not received yet.
+//! Bounds the memory used by large updates that agents have not received yet.
 //!
-//! An update is sent in slices, and the listener accounts only for the current slice. An update of any size is admitted
-//! while there is room, so no agent has too many entries to be served.
+//! Updates are sent in slices, and the listener accounts only for the current slice. An update of any size is admitted
+//! while capacity remains, so an agent can be served however many entries it has.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mintmark_identity::spiffe_id::SpiffeId;
 
-/// Updates with more entries than this are large. Smaller ones normally fit in one slice.
+/// Updates with more entries than this are considered large. Smaller updates normally fit in one slice.
 const SMALL_UPDATE_ENTRIES_MAX: usize = 1_000;
 /// About 150 MiB of typical entries.
 const ENTRIES_IN_FLIGHT_MAX: usize = 500_000;
-/// One for a lost connection that has not timed out yet, and one for its replacement.
+/// Allows one update for a lost connection that has not timed out yet, and one for the new connection.
 const UPDATES_PER_AGENT_MAX: usize = 2;
 
 /// The large updates in flight on this server.
@@ -39,7 +39,7 @@ pub struct LargeUpdatePermit {
 }
 
 impl LargeUpdates {
-    /// Admits an update with this many entries. A small one needs no permit.
+    /// Admits an update with the given number of entries. Small updates do not need a permit.
     ///
     /// # Errors
     /// [`NoRoom`] if the update must be shed.

@@ -1,7 +1,7 @@
 //! Pushes committed changes to the agents that they affect.
 //!
-//! A stream has no timer and does nothing until the hub wakes it. A wake-up carries no data: the stream reads the
-//! state and sends the difference from its last update, so repeated wake-ups are harmless.
+//! A stream has no timer and is idle until the hub wakes it. Wake-ups carry no data. The stream reads the state and
+//! sends the changes since its last update, so repeated wake-ups are harmless.
 
 #![allow(
     missing_docs,
@@ -37,13 +37,16 @@ pub use self::metrics::FanoutMetrics;
 use self::shared_update::{SharedUpdate, SharedUpdateCache};
 use self::wake_queue::{StreamId, WakeQueue};
 
-/// Time without contact with the leader after which a server is stale. It then notifies its streams and rejects polls.
+/// How long a server can be out of contact with the leader before it is considered stale. A stale server notifies its
+/// streams and rejects polls.
 pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// How often the hub checks whether this server has lost contact with a quorum.
 pub const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After this many events every stream is woken, so that each agent has a position from which it can still resume.
+/// Number of events after which every stream is woken, so that each agent's position stays recent enough to resume
+/// from.
 const EVENTS_PER_ROUND: usize = EVENTS_MAX / 4;
-/// Streams of one agent, which needs one: those whose connection was lost may linger for half a minute.
+/// Maximum number of streams per agent. An agent needs only one, but streams on lost connections may linger for half a
+/// minute.
 const STREAMS_MAX: usize = 16;
 
 /// The streams that are open on this server.
@@ -86,7 +89,7 @@ struct ConnectedAgent {
     streams: Vec<StreamId>,
 }
 
-/// The registration of one open stream, until it is dropped.
+/// A guard that keeps an open stream registered until it is dropped.
 #[derive(Debug)]
 pub struct StreamSubscription {
     push_streams: PushStreams,
@@ -129,14 +132,14 @@ impl Drop for StreamSubscription {
     }
 }
 
-/// Whether a server whose last contact with a quorum is this old may be missing changes.
+/// Returns true if the server may be missing changes, given the time since its last contact with a quorum.
 #[must_use]
 pub fn is_stale(quorum_age: Option<Duration>) -> bool {
     quorum_age.is_none_or(|age| age > LEADER_SILENCE_MAX)
 }
 
 impl PushStreams {
-    /// Starts the task that wakes streams. There are none yet.
+    /// Starts the task that wakes streams, initially with no streams registered.
     #[must_use]
     pub fn start(consensus: Consensus, host: &Host, metrics: FanoutMetrics, tasks: &Tasks) -> Self {
         let streams = Self(Arc::new(Shared {
@@ -154,7 +157,7 @@ impl PushStreams {
         streams
     }
 
-    /// Registers a stream of `agent` on the machine `host_name`, unless it has too many.
+    /// Registers a stream for `agent` on the host `host_name`, unless the agent already has too many streams.
     #[must_use]
     pub fn subscribe(&self, agent: &SpiffeId, host_name: String) -> Option<StreamSubscription> {
         let streams = &mut *self.lock();
@@ -187,7 +190,7 @@ impl PushStreams {
         self.lock().by_agent.len()
     }
 
-    /// The part of an update that all agents get at this state.
+    /// Returns the part of the update for this state that is common to all agents.
     #[must_use]
     pub fn shared_update(&self, state: &State) -> Arc<SharedUpdate> {
         self.0.shared_update.get(state)
@@ -199,7 +202,7 @@ impl PushStreams {
         &self.0.large_updates
     }
 
-    /// Whether the hub last found this server stale. Every stream is woken when that changes.
+    /// Whether the server was stale at the hub's last check. All streams are woken when this value changes.
     #[must_use]
     pub fn was_stale(&self) -> bool {
         self.0.stale.load(Ordering::SeqCst)

@@ -11,13 +11,14 @@ use mintmark_state::{State, StatePosition};
 /// The trust bundle, the tainted authorities and the defaults at one position.
 #[derive(Debug)]
 pub struct SharedUpdate {
-    /// The source of `bundle`. The state replaces it with every change, so it is compared by address.
+    /// The source of `bundle`. It is compared by pointer, because the state replaces it on every change.
     trust: Option<Arc<ClusterAuthorities>>,
     pub(super) bundle: Option<Arc<wire::Bundle>>,
     pub(super) tainted: Vec<String>,
     pub(super) taint_spreads: Vec<wire::TaintSpread>,
     pub(super) defaults: Option<wire::Defaults>,
-    /// Each agent gets only its own share. Replaced only when its content changes, so it is compared by address.
+    /// Each agent receives only the IDs that apply to it. The value is replaced only when its content changes, so it is
+    /// compared by pointer.
     pub(super) privileged_ids: Arc<PrivilegedIds>,
 }
 
@@ -45,7 +46,7 @@ impl SharedUpdate {
         }
     }
 
-    /// How urgently streams that have seen `previous` must be woken. `None` if nothing changed.
+    /// Returns how urgently to wake streams that last saw `previous`, or `None` if nothing changed.
     pub(super) fn urgency_since(&self, previous: &Self) -> Option<Urgency> {
         // Any change of trust may be a revocation.
         if !self.has_trust(previous.trust.as_ref()) || !self.has_taints_of(previous) {

@@ -1,9 +1,9 @@
 //! Computes the next update for an agent.
 //!
-//! An update takes the agent from the last state that it was sent to the current state, at one
-//! position. It is incremental while the state retains every change since the agent's position and
-//! shares its history up to there, and complete otherwise. An agent never learns the IDs of entries
-//! that it was not authorized for.
+//! An update brings an agent from the last state it was sent to the current state, read at a single position. The
+//! update is incremental if the state retains every change since the agent's position and both share the same history
+//! up to that position. Otherwise a full update is sent. Agents never receive the IDs of entries that they were not
+//! authorized for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +20,13 @@ use mintmark_state::{Event, NAMESAKES_MAX, State, StatePosition};
 use super::EVENTS_PER_ROUND;
 use super::shared_update::SharedUpdate;
 
-/// Tracks the updates sent to an agent. Its size does not depend on the number of the agent's
-/// entries.
+/// Tracks the updates sent to an agent. Memory use is independent of the number of entries that the agent has.
 #[derive(Debug, Default)]
 pub struct AgentSyncState {
     cursor: Option<EntryCursor>,
     shared: Option<Arc<SharedUpdate>>,
-    /// Of the trust domains that its entries federate with; `None` if the cluster has no bundle for one.
+    /// The bundles of the trust domains that the agent's entries federate with. A value is `None` if the cluster has no
+    /// bundle for that domain.
     foreign_bundles: BTreeMap<TrustDomain, Option<Arc<Bundle>>>,
     node: Option<wire::Node>,
     privileged_ids: Option<wire::PrivilegedIds>,
@@ -36,8 +36,8 @@ pub struct AgentSyncState {
     entries_visited: usize,
 }
 
-/// The next message to an agent. Its entries are converted after the state is released, so that commands do not
-/// wait.
+/// The next message to an agent. Its entries are converted after the state lock is released, so that commands are not
+/// blocked.
 #[derive(Debug)]
 pub struct AgentUpdate {
     update: wire::Update,
@@ -122,7 +122,7 @@ pub struct AgentAheadError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResumePoint {
     pub position: StatePosition,
-    /// See [`State::history_fingerprint`]. 0 if the agent or its last server is of release 0.3.
+    /// See [`State::history_fingerprint`]. Zero if the agent or its previous server runs release 0.3.
     pub history_fingerprint: u64,
 }
 
@@ -136,7 +136,7 @@ impl ResumePoint {
 }
 
 impl AgentSyncState {
-    /// The state of an agent that has seen everything up to `resume_from`, and the first update for it.
+    /// Returns the sync state and the first update for an agent that has received everything up to `resume_from`.
     ///
     /// # Errors
     /// [`AgentAheadError`] when this server has not applied that much.
@@ -178,7 +178,7 @@ impl AgentSyncState {
         let told = self.shared.as_ref();
         let has_new_taints = told.is_none_or(|told| !shared.has_taints_of(told));
         let news = self.advance(state, shared, agent, now);
-        // An agent can resume only from a position that the state still remembers.
+        // An agent can resume only from a position whose later events are still retained in the state.
         let events = self.position.and_then(|at| state.events_after(at).ok());
         let needs_position = events.is_none_or(|events| events.len() >= EVENTS_PER_ROUND / 2);
         (news.has_news() || has_new_taints || needs_position).then(|| {
@@ -187,7 +187,8 @@ impl AgentSyncState {
         })
     }
 
-    /// When the first of the reported namesakes ceases to be one, unless it renews its SVID.
+    /// Returns the earliest SVID expiry among the reported agents that share this agent's node name. The conflict with
+    /// that agent ends then, unless it renews its SVID.
     #[must_use]
     pub fn namesake_expiry(&self) -> Option<Timestamp> {
         self.namesake_expiry
@@ -277,7 +278,7 @@ impl AgentSyncState {
         node
     }
 
-    /// Adds the federated bundles that are new for the agent, and the names of those that it must drop.
+    /// Adds the federated bundles that the agent does not have yet, and the names of the bundles that it must remove.
     fn add_foreign_bundles(
         &mut self,
         state: &State,

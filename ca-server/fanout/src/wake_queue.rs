@@ -15,9 +15,9 @@ type Rank = (Urgency, u64);
 pub(super) struct WakeQueue {
     streams: BTreeMap<StreamId, Stream>,
     queue: BTreeMap<Rank, StreamId>,
-    /// Wall-clock times, because SVIDs expire by that clock even if it jumps.
+    /// Deadlines use wall-clock time because SVID expiry does, even if the clock jumps.
     deadlines: BTreeSet<(Timestamp, StreamId)>,
-    /// Source of stream IDs and of the order of arrival.
+    /// Counter that generates stream IDs and arrival sequence numbers.
     counter: u64,
 }
 
@@ -60,7 +60,7 @@ impl WakeQueue {
         !self.queue.is_empty()
     }
 
-    /// Queues a stream, or moves it forward if it is queued with less urgency.
+    /// Queues a stream, or raises its priority if it is already queued with a lower urgency.
     pub(super) fn push(&mut self, id: StreamId, urgency: Urgency) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -95,7 +95,7 @@ impl WakeQueue {
         }
     }
 
-    /// Replaces a stream's deadline. Returns true if that made it the earliest one.
+    /// Replaces a stream's deadline. Returns true if the new deadline is the earliest of all streams.
     pub(super) fn set_deadline(&mut self, id: StreamId, deadline: Timestamp) -> bool {
         let is_earliest = self.next_deadline().is_none_or(|next| deadline < next);
         let Some(stream) = self.streams.get_mut(&id) else {

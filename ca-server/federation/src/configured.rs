@@ -1,6 +1,7 @@
 //! Creates the federation relationships listed in the configuration file, as validated by `settings`.
 //!
-//! The file creates each relationship only once. Later changes or removals by operators take precedence over it.
+//! Each configured relationship is created only once. If an operator later changes or removes it, that takes precedence
+//! over the file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use super::settings::ConfiguredDomain;
 /// Interval between attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Creates the configured relationships that the cluster has never had.
+/// Creates the configured relationships that have never existed in the cluster.
 pub async fn begin_configured_federations(
     host: Host,
     consensus: Consensus,
@@ -36,7 +37,7 @@ pub async fn begin_configured_federations(
     let mut schedule = PeriodicSchedule::new(RETRY_INTERVAL, LoopWaker::new(), token);
     while !domains.is_empty() && schedule.next().await {
         let knows_commands = |state: &State| state.format_version() >= FORMAT_RELEASE_0_3;
-        // Only an up-to-date state can show that a relationship is new.
+        // The state must be up to date to determine whether a relationship is new.
         let is_fresh = consensus.read_index().await.is_ok();
         if !is_fresh || !consensus.read(knows_commands) {
             continue;

@@ -46,7 +46,7 @@ impl BundleEndpointServer {
     /// Builds the HTTPS server.
     ///
     /// # Errors
-    /// If the TLS configuration cannot be built, which does not happen in practice.
+    /// Fails if the TLS configuration cannot be built, which does not happen in practice.
     pub fn start(
         self,
         config: &BundleEndpointConfig,
@@ -114,12 +114,13 @@ fn router(server: BundleEndpointServer, polls: mpsc::Sender<IpAddr>, url: &Endpo
             _ if !is_here => StatusCode::NOT_FOUND.into_response(),
             Method::GET => {
                 if let Some(address) = client_address(&request) {
-                    // If the queue is full, the cluster is about to learn that it has pollers anyway.
+                    // Dropping the poll is safe if the queue is full, because the queued polls will be recorded
+                    // shortly.
                     let _ = polls.try_send(address);
                 }
                 show(&server)
             }
-            // Health checks use this, so it does not count as a poll.
+            // HEAD requests come from health checks, so they do not count as polls.
             Method::HEAD => show(&server),
             _ => {
                 let allowed = [(header::ALLOW, "GET, HEAD")];

@@ -1,8 +1,9 @@
 //! Selects the SVID that the bundle endpoint presents under the `https_spiffe` profile.
 //!
-//! A partner authenticates the endpoint with the last bundle that it fetched. Every bundle since an authority was
-//! published contains it, so the oldest authority still in the bundle is the one that most partners can verify. After a
-//! restore it is the newest authority that they had fetched, because they may have seen its predecessors retire.
+//! A federated partner authenticates the endpoint with the last bundle that it fetched. An authority appears in every
+//! bundle from its publication onwards, so the oldest authority still in the bundle can be verified by the most
+//! partners. After a restore, the newest authority that partners had fetched is used instead, because they may have
+//! seen the earlier authorities retired.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use mintmark_identity::svid::x509::X509Svid;
 use mintmark_identity::tls::SvidSource;
 use mintmark_proto::mintmark::state::v1::AuthorityState;
 
-/// An older SVID is no longer presented this close to its expiry, because a partner's clock may be ahead.
+/// How long before expiry an older SVID stops being presented, in case a partner's clock is ahead.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

@@ -86,15 +86,15 @@ pub enum FetchError {
 #[derive(Debug)]
 pub struct FetchedBundle {
     pub bundle: Bundle,
-    /// The keys of the document that are not in `bundle`, each with the reason.
+    /// The keys in the document that were omitted from `bundle`, and the reason for each.
     pub skipped_keys: Vec<String>,
     /// The redirect targets, in order.
     pub redirects: Vec<EndpointUrl>,
 }
 
-/// The means of authenticating an endpoint and its redirect targets.
+/// How an endpoint and its redirect targets are authenticated.
 enum EndpointTrust {
-    /// The CAs of the `https_web` profile, if they are more than the system roots.
+    /// The CAs for the `https_web` profile, or `None` if only the system roots are trusted.
     Web(Option<Vec<CertificateDer<'static>>>),
     Spiffe(Arc<ClientConfig>),
 }
@@ -238,7 +238,7 @@ fn read_bundle(
         .map_err(|source| FetchError::Document { url, source })
 }
 
-/// Describes the first few skipped keys of a document, each with the reason.
+/// Describes the first few keys that were skipped in a document, and why.
 #[must_use]
 pub fn describe_skipped_keys(skipped: &[SkippedKey]) -> Vec<String> {
     let described: Vec<_> = skipped

@@ -1,7 +1,7 @@
 //! Federation, which lets workloads of different trust domains authenticate each other.
 //!
 //! Each trust domain serves its bundle at an endpoint. The leader fetches foreign bundles and proposes them to the log
-//! (`mintmark_state`), from where servers push them to agents. A foreign bundle never grants access to this server's
+//! (`mintmark_state`), and the servers then push them to agents. A foreign bundle never grants access to this server's
 //! API. The protocol rules are in `mintmark_identity::federation`.
 
 #![allow(

@@ -1,6 +1,8 @@
-//! Records the clients of the bundle endpoint in the replicated state, where they delay the activation of authorities.
+//! Records bundle endpoint clients in the replicated state, so that the activation of new authorities is delayed for
+//! them.
 //!
-//! Serving the bundle never waits for the log. A request that is not recorded is made up for by the client's next one.
+//! Serving the bundle never blocks on the log. If a request is not recorded, the client is recorded on its next request
+//! instead.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Periodically refreshes the bundles of federated trust domains, using `fetch` and `state::federation`.
 //!
-//! The leader polls each endpoint at its bundle's refresh hint, and no faster after a failure. An older bundle never
-//! replaces a newer one, and an operator's concurrent change takes precedence over a fetched bundle.
+//! The leader polls each endpoint at the interval given by the bundle's refresh hint, and does not poll more often
+//! after a failure. An older bundle never replaces a newer one, and an operator's concurrent change takes precedence
+//! over a fetched bundle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -140,7 +141,8 @@ impl BundleRefresher {
         let trust_domain = &target.trust_domain;
         let known = target.known.as_deref();
         let stored_sequence = known.and_then(|known| known.sequence);
-        // An unnumbered bundle inherits the highest number so far. Otherwise any older bundle could follow it.
+        // A bundle without a sequence number inherits the highest number seen so far. Otherwise any older bundle could
+        // replace it.
         let bundle = &Bundle {
             sequence: fetched.bundle.sequence.or(stored_sequence),
             ..fetched.bundle.clone()
@@ -305,7 +307,7 @@ impl BundleRefresher {
     }
 }
 
-/// Logs the keys of a partner that workloads will not receive.
+/// Logs the keys in a partner's bundle that will not be delivered to workloads.
 pub fn warn_about_dropped_keys(bundle: &Bundle, skipped_keys: &[String]) {
     let unportable = bundle.clone().remove_unportable_keys();
     let unportable: Vec<_> = unportable.iter().map(ToString::to_string).collect();

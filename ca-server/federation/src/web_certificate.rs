@@ -1,8 +1,8 @@
 //! Loads Web PKI certificates for the public listeners: the `https_web` bundle endpoint and OpenID discovery. The
-//! server's own SVID (`own_svid`) is only trusted by clients that know this trust domain.
+//! server's own SVID (`own_svid`) is trusted only by clients that have this trust domain's bundle.
 //!
-//! The files are polled and parsed when they change, so an external renewal needs no signal to the server. While they
-//! are unusable, the previous certificate is served and `mintmark doctor` reports the problem.
+//! The files are polled and reloaded when they change, so the server does not need to be signalled after an external
+//! renewal. While the files are unusable, the previous certificate is served and `mintmark doctor` reports the problem.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -103,7 +103,7 @@ impl WebCertificate {
     /// installed anyway.
     ///
     /// # Errors
-    /// If the files are unusable, or clients would reject the certificate at `now`.
+    /// Fails if the files are unusable, or if clients would reject the certificate at `now`.
     pub fn load(&self, disk: &dyn Disk, now: Timestamp) -> Result<(), String> {
         let files = &self.0.files;
         let content = read(disk, files)?;
@@ -115,7 +115,7 @@ impl WebCertificate {
                 content,
             },
         };
-        // Check the validity on every call: a certificate expires without its file changing.
+        // Check validity on every call, because a certificate can expire without its file changing.
         let outcome = match &parsed.outcome {
             Ok(verdict) => verdict
                 .check(now)
@@ -126,7 +126,7 @@ impl WebCertificate {
         outcome
     }
 
-    /// Installs the files' contents if they are a certificate and its key.
+    /// Installs the files' contents if they contain a certificate and the matching key.
     fn take_over(&self, content: &FileContents) -> Result<CertificateCheck, String> {
         let files = &self.0.files;
         let certified = parse(files, content)?;
@@ -145,7 +145,7 @@ fn read(disk: &dyn Disk, files: &WebCertificateFiles) -> Result<FileContents, St
     let content = |path: &Path| disk.read(path).map_err(|error| failed(path, &error));
     let certificate = content(&files.certificate)?;
     let exposed = disk.shared_key_mode_if_exposed(&files.key).ok().flatten();
-    // systemd protects its credentials itself, so their modes are not meaningful.
+    // systemd restricts access to its credentials itself, so their file modes are irrelevant.
     let is_given = files.key.starts_with(SYSTEMD_CREDENTIALS_DIRECTORY);
     if let Some(mode) = exposed.filter(|_| !is_given) {
         let problem = format!(
@@ -223,7 +223,7 @@ pub struct WebCertificateOptions {
     pub job: ServerJob,
 }
 
-/// Spawns a task that reloads the files until shutdown. TLS handshakes fail until they first load.
+/// Spawns a task that reloads the files until shutdown. TLS handshakes fail until the first successful load.
 pub fn spawn_web_certificate(
     host: &Host,
     job_failures: &JobFailures,

@@ -55,7 +55,8 @@ impl ProxyError {
         Self::Invalid { field, problem }
     }
 
-    /// Returns true if the caller failed to authenticate, which counts against the limit of its address.
+    /// Returns true if the caller failed to authenticate. These failures count towards the limit for the caller's
+    /// address.
     #[must_use]
     pub fn is_failed_authentication(&self) -> bool {
         matches!(self, Self::UnknownCluster(_) | Self::Token(_))

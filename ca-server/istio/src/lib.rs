@@ -1,9 +1,11 @@
-//! The rules of Istio's CA API, through which mesh proxies request the SVIDs of pods. `ca-server` serves it.
+//! Implements the logic of Istio's CA API, which mesh proxies use to request SVIDs for pods. The API is served by
+//! `ca-server`.
 //!
-//! - The caller, its node and the pods on that node come from the Kubernetes API. A request only selects among the
-//!   identities that entries give these pods.
-//! - A node proxy (ztunnel) gets the identities of the pods on its own node. Any other caller gets only its own.
-//! - Each response carries all roots, because proxies have no other way to learn of a new one.
+//! - The caller, its node and the pods on that node are looked up in the Kubernetes API. A request can only select one
+//!   of the identities that registration entries assign to those pods.
+//! - A node proxy (ztunnel) can request the identities of the pods on its node. Any other caller can request only its
+//!   own identity.
+//! - Each response includes all roots, because proxies have no other way to discover a new root.
 
 #![allow(
     missing_docs,
@@ -41,7 +43,7 @@ use self::settings::{IstioSettings, ServiceAccount};
 
 /// Timeout for all Kubernetes API calls of one request, including queueing.
 const API_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node proxy that starts needs an SVID for each service account on its node.
+/// At startup, a node proxy requests an SVID for each service account on its node.
 const NODE_PROXY_RATE: Rate = Rate {
     burst: 500,
     per_second: 10,
@@ -67,7 +69,7 @@ pub struct ProxyAuthorizer {
 #[derive(Debug)]
 struct Mesh {
     node_accounts: Vec<ServiceAccount>,
-    /// One set per cluster, so that a slow API server delays only its own proxies.
+    /// Each cluster has its own slots, so that a slow API server delays only that cluster's proxies.
     slots: ReviewSlots,
 }
 
@@ -129,7 +131,7 @@ impl ProxyAuthorizer {
         pod.ok_or(ProxyError::NoEntry(spiffe_id))
     }
 
-    /// Returns the requested ID, and the pods with its service account that the caller may act for.
+    /// Returns the requested ID, and the pods that run under its service account and that the caller may act for.
     async fn find_pods(
         &self,
         request: &ProxyRequest<'_>,
@@ -170,15 +172,15 @@ impl ProxyAuthorizer {
         Ok((spiffe_id, pods.collect()))
     }
 
-    /// Builds the response. The roots are read after the SVID was committed, so they include every authority that was
-    /// published before it, which the delay of a rotation relies on.
+    /// Builds the response. The roots are read after the SVID is committed, so they include every authority published
+    /// before the SVID. The rotation delay relies on this.
     ///
     /// # Errors
     /// Fails if the cluster has no trust bundle.
     pub fn response(&self, svid: &SignedX509) -> Result<IstioCertificateResponse, ProxyError> {
         let bundle = self.consensus.read(State::trust_bundle);
         let bundle = bundle.ok_or(IssueError::NotReady)?;
-        // Federated roots are left out: proxies would trust each of them for every trust domain.
+        // Omit federated roots, because proxies would trust each of them for every trust domain.
         let roots = pem::encode_certificates(bundle.x509.iter().map(|root| &root.certificate));
         let chain = svid.chain.iter().map(|der| pem::encode_certificates([der]));
         Ok(IstioCertificateResponse {

@@ -41,7 +41,8 @@ impl ClusterApi {
         };
         let review = self.0.api.create::<Review>(TOKEN_REVIEWS_PATH, &request);
         let review = review.await.map_err(|error| self.failed(&error))?.status;
-        // An authenticator without audience support accepts a token for any audience, and returns none.
+        // An authenticator without audience support accepts tokens for any audience, and returns an empty audience
+        // list.
         if !review.authenticated || !review.audiences.iter().any(|one| one == AUDIENCE) {
             return Err(ProxyError::Token(
                 "it has expired, is from another cluster, or lacks the audience istio-ca",
@@ -98,7 +99,7 @@ impl ClusterApi {
         }
     }
 
-    /// Logs the error and returns only a summary, because the error may name files and the caller may be
+    /// Logs the error and returns only a summary, because the error may contain file paths and the caller may be
     /// unauthenticated.
     fn failed(&self, error: &KubernetesError) -> ProxyError {
         let cluster = self.0.name.as_str();

@@ -9,13 +9,14 @@ use rustls_pki_types::pem::PemObject as _;
 
 use crate::ProxyError;
 
-/// The metadata key in which a node proxy names an identity.
+/// The metadata key that a node proxy uses to specify the requested identity.
 const IDENTITY_KEY: &str = "ImpersonatedIdentity";
 const CLUSTER_LEN_MAX: usize = 253;
-/// Shorter lifetimes are rounded up, because proxies renew at half of a lifetime that includes the backdating.
+/// Minimum TTL. Shorter TTLs are rounded up, because proxies renew halfway through the validity period, which includes
+/// the backdated portion.
 const TTL_MIN: Duration = Duration::from_secs(60);
 
-/// A well-formed request. It has no `Debug`, because it contains a token.
+/// A well-formed request. It does not implement `Debug`, because it contains a token.
 pub struct ProxyRequest<'a> {
     pub(crate) token: &'a str,
     pub(crate) cluster: &'a str,

@@ -15,7 +15,7 @@ use crate::ProxyError;
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawIstio {
-    /// The DNS names under which proxies reach the servers' API.
+    /// The DNS names that proxies use to connect to the servers' API.
     pub dns_names: Vec<String>,
     /// The Kubernetes clusters whose proxies are served, by name.
     pub clusters: BTreeMap<String, RawIstioCluster>,
@@ -32,7 +32,7 @@ pub struct RawIstioCluster {
 /// The validated `[istio]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IstioSettings {
-    /// Added to the server's own SVID, because proxies verify a host name and not a SPIFFE ID.
+    /// These names are added to the server's own SVID, because proxies verify a host name rather than a SPIFFE ID.
     pub dns_names: Vec<String>,
     /// By cluster.
     pub(crate) node_accounts: BTreeMap<String, Vec<ServiceAccount>>,

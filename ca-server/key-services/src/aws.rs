@@ -201,7 +201,8 @@ impl KeyService for AwsKmsKey {
             Ok(plaintext) => return Ok(plaintext),
             Err(error) => error,
         };
-        // A policy that allows only the original key turns a moved alias into a denial.
+        // If the policy allows only the original key, an alias that now points to a different key results in an access
+        // denial.
         let has_moved = error.kind == ErrorKind::KeyChanged
             || error.kind == ErrorKind::PermissionDenied
                 && self.is_alias
@@ -237,7 +238,8 @@ impl KeyService for AwsKmsKey {
             SignatureAlgorithm::RsaPkcs1Sha256 => "RSASSA_PKCS1_V1_5_SHA_256",
             SignatureAlgorithm::MlDsa65 => "ML_DSA_SHAKE_256",
         };
-        // Only the classical signature of a hybrid certificate covers more than the limit, since it includes the other.
+        // Only the classical signature of a hybrid certificate has input that exceeds the limit, because that input
+        // includes the ML-DSA signature.
         let (message_type, message) = match key.algorithm.digest(message) {
             _ if message.len() <= RAW_MESSAGE_MAX => ("RAW", message.to_vec()),
             Some(digest) => ("DIGEST", digest),
@@ -259,7 +261,7 @@ impl KeyService for AwsKmsKey {
     }
 }
 
-/// The context is text, and appears in CloudTrail. Policies can require its key.
+/// The encryption context is text and is logged in CloudTrail. Policies can require its context key to be present.
 fn encryption_context(associated_data: &[u8]) -> Value {
     json!({ "mintmark": hex::encode(associated_data) })
 }

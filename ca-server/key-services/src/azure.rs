@@ -1,7 +1,7 @@
 //! A key in Azure Key Vault or Managed HSM.
 //!
-//! Key Vault wraps with RSA-OAEP, which has no associated data, so a hash of that data is wrapped along with the secret.
-//! Requests go only to the configured key: a stored or returned key ID contributes nothing but its version.
+//! Key Vault wraps with RSA-OAEP, which has no associated data, so a hash of that data is wrapped along with the
+//! secret. Requests are sent only to the configured key. Only the version is taken from a stored or returned key ID.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -100,7 +100,7 @@ impl AzureKey {
         KeyServiceError::new(kind, self.name(), detail)
     }
 
-    /// `bad_parameter` is the likely cause if the service rejects the request's content.
+    /// `bad_parameter` is the error kind to report if the service rejects the request's content.
     fn classify(&self, error: &CloudError, bad_parameter: ErrorKind) -> KeyServiceError {
         const UNUSABLE: [&str; 3] = ["disabled key", "expired key", "not yet valid"];
         let kind = match error {
@@ -174,7 +174,7 @@ impl AzureKey {
             Ok(response) => response,
             Err(error) => {
                 let error = self.classify(&error, bad_parameter);
-                // A key that was purged and created again, or another key, does not have this version.
+                // If the key exists but lacks this version, it is a different key or was purged and recreated.
                 if error.kind == ErrorKind::KeyNotFound && self.fetch().await.is_ok() {
                     return Err(
                         self.error(ErrorKind::KeyChanged, format!("it lacks the version {id}"))
@@ -189,7 +189,7 @@ impl AzureKey {
         result.ok_or_else(|| self.error(ErrorKind::InvalidResponse, "it has no value"))
     }
 
-    /// Fails unless the key permits these operations, so that a health check finds what a later call would.
+    /// Fails unless the key permits these operations, so that health checks detect the problem before a real call does.
     fn require_operations(&self, jwk: &Value, operations: &[&str]) -> Result<(), KeyServiceError> {
         let permitted = jwk["key_ops"].as_array().map_or(&[][..], Vec::as_slice);
         match operations
@@ -205,7 +205,7 @@ impl AzureKey {
     }
 }
 
-/// Returns `EC` or `RSA`, also for a key in an HSM.
+/// Returns `EC` or `RSA`, regardless of whether the key is HSM-backed.
 fn key_type(jwk: &Value) -> &str {
     jwk["kty"]
         .as_str()
@@ -253,7 +253,7 @@ impl KeyService for AzureKey {
         Ok(Wrapped { key_id, ciphertext })
     }
 
-    /// Uses the version that wrapped the secret, so rotation does not affect it.
+    /// Uses the key version that wrapped the secret, so unwrapping still works after rotation.
     async fn unwrap(
         &self,
         wrapped: &Wrapped,

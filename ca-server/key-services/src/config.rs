@@ -1,4 +1,4 @@
-//! The configuration table that names one key in any backend.
+//! The configuration table that identifies a key in any backend.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub struct KeyContext {
     pub host: Host,
     /// The source of a platform's usual variables.
     pub environment: Environment,
-    /// A directory that survives restarts, in which a rejected PIN is recorded.
+    /// A persistent directory in which rejected PINs are recorded.
     pub state_dir: PathBuf,
 }
 
@@ -38,8 +38,8 @@ pub enum KeyConfig {
 }
 
 impl KeyConfig {
-    /// Validates the settings and returns a client. It contacts nothing and reads no credentials, which may appear
-    /// later.
+    /// Validates the settings and returns a client. Does not contact the service or read credentials, which may not
+    /// exist yet.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Misconfigured`].

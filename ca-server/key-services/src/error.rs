@@ -5,7 +5,7 @@ use std::fmt;
 
 use mintmark_runtime::error_text::describe_with_causes;
 
-/// Maximum length of a detail, which may quote a response.
+/// Maximum length of the error detail, which may include text from a response.
 const DETAIL_CHARS_MAX: usize = 600;
 
 /// The cause of a failure.
@@ -21,13 +21,13 @@ pub enum ErrorKind {
     KeyNotFound,
     /// The key or its version is disabled, retired or scheduled for deletion.
     KeyDisabled,
-    /// The name refers to another key than before: an alias moved, or the key was replaced.
+    /// The name now refers to a different key, because an alias was reassigned or the key was replaced.
     KeyChanged,
     /// The key's type does not support the operation.
     WrongKeyType,
-    /// The ciphertext is damaged, or was made with other associated data.
+    /// The ciphertext is corrupt, or was created with different associated data.
     InvalidCiphertext,
-    /// The configuration, or a file or program that it names, cannot be used.
+    /// The configuration, or a file or program that it references, is unusable.
     Misconfigured,
     /// The response is malformed or an unexpected rejection.
     InvalidResponse,
@@ -131,7 +131,8 @@ pub struct KeyServiceError {
 }
 
 impl KeyServiceError {
-    /// Creates an error. `detail` is shortened and stripped of control characters, so it may quote a response.
+    /// Creates an error. `detail` is truncated and stripped of control characters, so it can safely include text from a
+    /// response.
     #[must_use]
     pub fn new(kind: ErrorKind, key: impl Into<String>, detail: impl fmt::Display) -> Self {
         let detail = detail.to_string();

@@ -31,7 +31,7 @@ const COLLECTIONS: [&str; 5] = [
     "cryptoKeyVersions",
 ];
 const VERSION_SEPARATOR: &str = "/cryptoKeyVersions/";
-/// The algorithm is fixed per key, and the public key alone does not tell PSS from PKCS#1 v1.5.
+/// The algorithm is fixed per key, and PSS cannot be distinguished from PKCS#1 v1.5 by the public key alone.
 const CLASSICAL_ALGORITHMS: [&str; 5] = [
     "EC_SIGN_P256_SHA256",
     "EC_SIGN_P384_SHA384",
@@ -40,7 +40,7 @@ const CLASSICAL_ALGORITHMS: [&str; 5] = [
     "RSA_SIGN_PKCS1_4096_SHA256",
 ];
 const ML_DSA_65: &str = "PQ_SIGN_ML_DSA_65";
-/// The prefix of the 1952 bytes of an ML-DSA-65 key in a SubjectPublicKeyInfo (RFC 9881).
+/// The SubjectPublicKeyInfo header that precedes a 1952-byte ML-DSA-65 key (RFC 9881).
 const ML_DSA_65_SPKI_HEADER: &[u8] =
     b"\x30\x82\x07\xb2\x30\x0b\x06\x09\x60\x86\x48\x01\x65\x03\x04\x03\x12\x03\x82\x07\xa1\x00";
 
@@ -125,7 +125,7 @@ impl GcpKmsKey {
             CloudError::Rejected { code, message, .. } => match code.as_str() {
                 "PERMISSION_DENIED" => ErrorKind::PermissionDenied,
                 "NOT_FOUND" => ErrorKind::KeyNotFound,
-                // One status covers several causes, which only the message distinguishes.
+                // This status has several possible causes, which can be distinguished only by the message.
                 "FAILED_PRECONDITION" if message.contains("is not enabled") => {
                     ErrorKind::KeyDisabled
                 }
@@ -146,7 +146,8 @@ impl GcpKmsKey {
         response.map_err(|error| self.classify(&error))
     }
 
-    /// Decodes `field`, and verifies its checksum and the flags with which the service confirms the request's checksums.
+    /// Decodes `field` and verifies its checksum. Also checks the flags that confirm that the service verified the
+    /// request's checksums.
     fn checked(
         &self,
         response: &Value,
@@ -172,7 +173,7 @@ impl GcpKmsKey {
         is_intact.then_some(()).ok_or_else(corrupted)
     }
 
-    /// The service returns post-quantum keys only in a format that it rejects for all others.
+    /// Post-quantum keys must be requested in a format that the service rejects for all other key types.
     async fn fetch_public_key(&self) -> Result<Value, KeyServiceError> {
         let path = format!("/v1/{}/publicKey", self.key);
         let error = match self.api.get(&path).await {
@@ -231,7 +232,7 @@ impl KeyService for GcpKmsKey {
         })
     }
 
-    /// The ciphertext names the version, so rotation does not affect it.
+    /// The ciphertext identifies the key version, so unwrapping still works after rotation.
     async fn unwrap(
         &self,
         wrapped: &Wrapped,
@@ -245,7 +246,8 @@ impl KeyService for GcpKmsKey {
             Ok(response) => self
                 .checked(&response, "plaintext", &[])
                 .map(SecretBytes::new),
-            // Different names alone prove nothing, because a project has both an ID and a number.
+            // A name mismatch alone does not imply a different key, because a project can be referenced by ID or by
+            // number.
             Err(error) if error.kind == ErrorKind::InvalidCiphertext && wrapped.key_id != key => {
                 Err(self.error(
                     ErrorKind::KeyChanged,
@@ -282,7 +284,7 @@ impl KeyService for GcpKmsKey {
         PublicKey::from_spki(&self.name(), self.key.clone(), spki)
     }
 
-    /// The configured name includes the version, so `key` cannot refer to another one.
+    /// The configured name includes the version, so `key` cannot refer to a different version.
     async fn sign_unverified(
         &self,
         key: &PublicKey,

@@ -1,4 +1,4 @@
-//! The interface of a key that never leaves its service.
+//! The interface to keys that never leave their key service.
 
 use std::fmt;
 
@@ -13,12 +13,12 @@ use rustls_pki_types::alg_id;
 
 use crate::{ErrorKind, KeyServiceError};
 
-/// One key in a key service. A wrapping key supports `wrap` and `unwrap`, and a signing key the other calls.
+/// A key in a key service. Wrapping keys support `wrap` and `unwrap`, and signing keys support the remaining methods.
 ///
-/// Every call is limited in time, and is attempted once.
+/// Every call has a timeout and is not retried.
 #[async_trait]
 pub trait KeyService: Send + Sync + fmt::Debug {
-    /// Names the backend and the key for messages, such as `Vault key transit/mintmark`.
+    /// Returns the backend and key name for use in messages, such as `Vault key transit/mintmark`.
     fn name(&self) -> String;
 
     /// Encrypts a secret of up to 64 bytes, bound to `associated_data`.
@@ -35,17 +35,18 @@ pub trait KeyService: Send + Sync + fmt::Debug {
         associated_data: &[u8],
     ) -> Result<SecretBytes, KeyServiceError>;
 
-    /// Fetches the public key of the configured version, or else of the current one. It signs nothing.
+    /// Fetches the public key of the configured version, or of the current version if none is configured. Does not
+    /// perform a signing operation.
     async fn public_key(&self) -> Result<PublicKey, KeyServiceError>;
 
-    /// The backend's part of [`Self::sign`]: signs with exactly the version in `key`.
+    /// The backend-specific part of [`Self::sign`]. Signs with the exact version specified in `key`.
     async fn sign_unverified(
         &self,
         key: &PublicKey,
         message: &[u8],
     ) -> Result<Vec<u8>, KeyServiceError>;
 
-    /// Signs a whole message, not a digest, and verifies the signature. It is encoded as in X.509.
+    /// Signs a message (not a digest) and verifies the result. The signature is encoded as in X.509.
     async fn sign(&self, key: &PublicKey, message: &[u8]) -> Result<Vec<u8>, KeyServiceError> {
         let signature = self.sign_unverified(key, message).await?;
         if key.verifies(message, &signature) {
@@ -63,7 +64,7 @@ pub trait KeyService: Send + Sync + fmt::Debug {
 /// An encrypted secret. Both fields must be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wrapped {
-    /// The backend's identifier of the key that encrypted it, such as an ARN. It reveals a moved alias.
+    /// The backend's identifier for the wrapping key, such as an ARN. Used to detect a reassigned alias.
     pub key_id: String,
     /// The ciphertext, in the backend's format.
     pub ciphertext: Vec<u8>,
@@ -76,7 +77,7 @@ pub enum SignatureAlgorithm {
     EcdsaP256Sha256,
     /// ECDSA on P-384 with SHA-384.
     EcdsaP384Sha384,
-    /// RSA PKCS #1 v1.5 with SHA-256, with 2048 to 8192 bits.
+    /// RSA PKCS #1 v1.5 with SHA-256, for keys of 2048 to 8192 bits.
     RsaPkcs1Sha256,
     /// Pure ML-DSA-65 with an empty context.
     MlDsa65,
@@ -107,7 +108,7 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// Determines the algorithm of a DER SubjectPublicKeyInfo. `name` is for the error.
+    /// Determines the algorithm of a DER SubjectPublicKeyInfo. `name` is used in error messages.
     ///
     /// # Errors
     /// [`ErrorKind::WrongKeyType`] if the key is malformed or unsupported.
@@ -165,7 +166,7 @@ pub(crate) fn encode_spki(algorithm: &[u8], key: &[u8]) -> Option<Vec<u8>> {
     sequence(&[sequence(algorithm)?, key].concat())
 }
 
-/// Encodes a raw ML-DSA key, unless its size is that of another parameter set.
+/// Encodes a raw ML-DSA key. Returns `None` if its size indicates a different parameter set.
 pub(crate) fn ml_dsa_65_spki(key: &[u8]) -> Option<Vec<u8>> {
     encode_spki(&alg_id::ML_DSA_65, key).filter(|_| key.len() == 1952)
 }

@@ -1,7 +1,7 @@
 //! Clients for key management services and HSMs.
 //!
-//! A [`KeyConfig`] names one key in any backend, and opens it as a [`KeyService`]. No backend creates, rotates or
-//! deletes keys, and none retries: callers wait as long as a [`RetrySchedule`] says.
+//! A [`KeyConfig`] identifies a key in any backend, and opens it as a [`KeyService`]. Backends never create, rotate or
+//! delete keys. They also never retry; callers back off according to a [`RetrySchedule`].
 
 pub mod aws;
 pub mod azure;

@@ -1,4 +1,4 @@
-//! A key in a PKCS#11 token, used through the program `mintmark-pkcs11`.
+//! A key in a PKCS#11 token, accessed through the `mintmark-pkcs11` helper.
 //!
 //! The PIN travels only on the helper's standard input.
 
@@ -30,7 +30,7 @@ use crate::{
 };
 
 const PROGRAM: &str = "mintmark-pkcs11";
-/// Timeout for loading the module, logging in and one operation.
+/// Timeout for loading the module, logging in and performing one operation.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const IV_BYTES: usize = 12;
 /// The DigestInfo that precedes a SHA-256 digest in an RSA signature (RFC 8017 section 9.2).
@@ -71,7 +71,8 @@ impl Pkcs11Config {
                 .map_err(|_| invalid("cannot locate this program; set `program`"))?
                 .with_file_name(PROGRAM),
         };
-        // A relative path would be searched for, and the result receives the PIN.
+        // A relative path would be resolved through a search path, and the PIN would be passed to whichever file was
+        // found.
         if !self.module.is_absolute() || !program.is_absolute() {
             return Err(invalid("`module` and `program` must be absolute paths"));
         }
@@ -150,7 +151,7 @@ impl Pkcs11Key {
             plaintext.zeroize();
         }
         let Response { login, result } = self.run_helper(&input).await?;
-        // If this fails, the record still shows an interrupted attempt, which is the cautious reading.
+        // If this fails, the record still shows an interrupted attempt, which errs on the safe side.
         if let Err(error) = record.store(login).await {
             tracing::warn!(%error, path = %record.path().display(), "cannot record a PKCS#11 login");
         }

@@ -7,8 +7,8 @@ use mintmark_runtime::backoff::Backoff;
 
 use crate::ErrorKind;
 
-/// Delays between attempts, with jitter: up to a minute during an outage, and up to five minutes after a rejection,
-/// which only an operator can fix and which the service may count against us.
+/// Jittered retry delays: up to a minute during an outage, and up to five minutes after a rejection. Rejections require
+/// operator action, and the service may penalize repeated attempts.
 #[derive(Debug, Clone, Copy)]
 pub struct RetrySchedule {
     outage: Backoff,

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 /// Maximum size of a token, secret ID or PIN file.
 const FILE_BYTES_MAX: usize = 64 * 1024;
 
-/// Returns the file's only line without surrounding whitespace, or a message that names the file.
+/// Reads a single-line file and trims surrounding whitespace. The error message includes the file name.
 pub(crate) fn read_secret(disk: &dyn Disk, path: &Path) -> Result<Zeroizing<String>, String> {
     let file = path.display();
     let content = disk.read(path).map(Zeroizing::new);

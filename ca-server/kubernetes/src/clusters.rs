@@ -1,7 +1,8 @@
-//! Finds the API of each Kubernetes cluster that the servers know: from the configuration file, or connected.
+//! Locates the API server of each known Kubernetes cluster, whether it is defined in the configuration file or is a
+//! connected cluster.
 //!
-//! The configuration file takes precedence. A connected cluster's credentials are never replicated: each server reads
-//! them from its own `kubeconfig_dir`, for each request.
+//! The configuration file takes precedence. A connected cluster's credentials are never replicated. Instead, each
+//! server reads them from its own `kubeconfig_dir` on every request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +16,7 @@ use mintmark_state::{ConnectedCluster, State};
 
 use crate::settings::{ClusterName, KubeconfigDirectory, KubernetesSettings};
 
-/// The service account of a connected cluster's agents, as the chart names it.
+/// The name of the service account that the Helm chart creates for a connected cluster's agents.
 const AGENT_ACCOUNT: &str = "mintmark-agent";
 
 /// A cluster and a client for its API.

@@ -1,6 +1,6 @@
 //! Starts the controllers of each cluster, and restarts them when its assignment changes.
 //!
-//! Every controller of every cluster is a task of its own, so an unreachable cluster delays no other.
+//! Each controller runs in a separate task for each cluster, so an unreachable cluster does not delay the others.
 
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,8 @@ use crate::trust_bundles::TrustBundlePublisher;
 use crate::unassigned::delete_unassigned;
 use crate::{Watcher, run_while_leading};
 
-/// Minimum time between two comparisons of the records, because every SVID changes the state too.
+/// Minimum interval between comparisons of the records. The interval is needed because every SVID issuance also changes
+/// the state.
 const CHECK_PAUSE: Duration = Duration::from_millis(200);
 
 /// Dependencies shared by the controllers of all clusters.
@@ -209,8 +210,8 @@ impl Controllers {
     }
 }
 
-/// Reports failures to `doctor`. Every server publishes, so this also finds a follower without credentials, which could
-/// not attest the cluster's nodes.
+/// Reports publishing failures to `doctor`. Since every server publishes, this also detects a follower that lacks
+/// credentials and would be unable to attest the cluster's nodes.
 #[derive(Debug)]
 struct ConnectedPublisher {
     cluster: String,

@@ -1,7 +1,8 @@
-//! Delays the mass deletion that a faulty list from the API server would cause.
+//! Delays mass deletions that could be caused by a faulty list response from the API server.
 //!
-//! A list deletes objects by omission. If it omits suspiciously many, their records are kept until a second list
-//! confirms it. Deletions that a watch reports explicitly are never delayed, and none is delayed indefinitely.
+//! Objects that are missing from a list response are treated as deleted. If suspiciously many are missing, their
+//! records are kept until a second list confirms the deletion. Deletions reported explicitly by a watch are never
+//! delayed, and no deletion is delayed indefinitely.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,10 +10,10 @@ use std::time::Duration;
 use mintmark_runtime::sleep::sleep_until_or_forever;
 use tokio::time::Instant;
 
-/// Time between a suspicious list and the one that confirms it.
+/// Delay between a suspicious list response and the relist that confirms it.
 pub const CONFIRMATION_DELAY: Duration = Duration::from_secs(30);
-/// A list may delete this many records, or a quarter of them, without confirmation: the defaults of
-/// `entry apply --prune`.
+/// A list may delete this many records, or a quarter of all records, without confirmation. These limits match the
+/// defaults of `entry apply --prune`.
 const UNCONFIRMED_DELETIONS_MAX: usize = 10;
 
 /// The records, identified by `K`, whose deletion awaits confirmation.
@@ -34,7 +35,8 @@ impl<K> Default for DeletionBrake<K> {
 }
 
 impl<K: Ord> DeletionBrake<K> {
-    /// Examines a list that would delete `obsolete` out of `total` records, which the log calls `what`.
+    /// Examines a list that would delete `obsolete` out of `total` records. `what` describes the records in log
+    /// messages.
     pub fn check_list(&mut self, obsolete: BTreeSet<K>, total: usize, what: &str) {
         let count = obsolete.len();
         let is_suspicious = count > UNCONFIRMED_DELETIONS_MAX.max(total / 4) || count == total;

@@ -1,7 +1,8 @@
 //! Reconciles registration entries with the custom resources of SPIRE's controller manager, for one Kubernetes cluster.
 //!
-//! Only entries whose IDs mark them as managed by this controller are changed. Reconciliation is incremental: a new pod
-//! costs the same regardless of the number of pods. A periodic full resync reverts manual changes.
+//! The controller modifies only entries whose IDs mark them as managed by it. Reconciliation is incremental, so the
+//! cost of handling a new pod does not depend on the total number of pods. A periodic full resync reverts manual
+//! changes.
 //!
 //! `resources` parses the custom resources, `view` derives the desired entries, and `statuses` reports the results.
 
@@ -88,7 +89,7 @@ impl EntryReconciler {
         }
     }
 
-    /// Reconciles until all objects have to be listed again. Returns whether services must be watched from then on.
+    /// Reconciles until a full relist is required. Returns whether services must be watched from then on.
     async fn follow_objects(
         &self,
         with_services: bool,
@@ -121,14 +122,14 @@ impl EntryReconciler {
                     }
                 }
                 () = brake.wait_until_due() => return with_services,
-                // Before all entries were checked, a status would show counts that are too low.
+                // Do not update statuses until all entries have been checked, or the counts would be too low.
                 _ = status_timer.tick() => if is_checked {
                     let (api, host) = (&self.api, &self.host);
                     statuses.write_changed(api, host, &view, &outcomes).await;
                 },
                 _ = check_timer.tick() => is_checked = false,
             }
-            // With a partial list, entries of pods that are not listed yet would be deleted.
+            // Wait for the full list. Otherwise, the entries of pods that have not been listed yet would be deleted.
             if !view.has_synced() {
                 continue;
             }
@@ -141,14 +142,15 @@ impl EntryReconciler {
             }
             while !view.dirty_owner_uids.is_empty() {
                 self.bring_in_line(&mut view, &mut outcomes, brake).await;
-                // A batch without changes never waits, and would keep this thread from Raft and the other clusters.
+                // Yield explicitly. A batch without changes never awaits, so it would starve Raft and the other
+                // clusters on this thread.
                 tokio::task::yield_now().await;
             }
         }
         !with_services
     }
 
-    /// Shows the brake which entries the latest lists would delete.
+    /// Passes the entries that the latest lists would delete to the deletion brake.
     fn check_list(&self, view: &KubernetesView, brake: &mut DeletionBrake<EntryId>) {
         let owners = view.dirty_owner_uids.iter();
         let desired: BTreeSet<EntryId> = owners
@@ -265,7 +267,7 @@ impl EntryReconciler {
         }
     }
 
-    /// Proposes the changes. Returns the outcomes of those that were not made, by entry ID.
+    /// Proposes the changes. Returns the outcome of each change that was not applied, keyed by entry ID.
     async fn write(
         &self,
         changes: EntryChanges,
@@ -330,8 +332,9 @@ fn refusals(
 }
 
 impl EntryChanges {
-    /// Adds the difference between an owner's current and desired entries, except for changes that a resource may
-    /// not make. Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
+    /// Adds the difference between an owner's current and desired entries, omitting changes that a resource is not
+    /// allowed to make. Checking here also covers older cluster formats, and keeps repeated denials out of the audit
+    /// log.
     fn add(
         &mut self,
         state: &State,

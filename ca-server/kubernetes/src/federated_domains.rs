@@ -1,7 +1,7 @@
 //! Reconciles federation relationships with `ClusterFederatedTrustDomain` resources.
 //!
-//! A relationship that an operator has created, changed or removed is left alone, and an event on the resource reports
-//! the conflict. `federation` fetches the bundles.
+//! If an operator has created, changed or removed a relationship, the controller does not modify it, and reports the
+//! conflict in an event on the resource. Bundles are fetched by `federation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -159,7 +159,7 @@ impl FederationReconciler {
         federation_manager(self.cluster.as_str())
     }
 
-    /// `resources` must be sorted by age. As in SPIRE, the oldest one for a trust domain wins.
+    /// `resources` must be sorted by age. As in SPIRE, the oldest resource for a trust domain takes precedence.
     async fn put_all(
         &self,
         resources: &[&FederatedDomainResource],
@@ -201,7 +201,7 @@ impl FederationReconciler {
         }
     }
 
-    /// Describes the keys of the resource and of the stored bundle that workloads do not receive.
+    /// Describes the keys in the resource and in the stored bundle that are not delivered to workloads.
     fn dropped_keys(&self, wanted: &WantedFederation) -> Vec<String> {
         let own = wanted.skipped_keys.iter();
         let own = own.map(|key| format!("trustDomainBundle: {key}"));
@@ -212,8 +212,8 @@ impl FederationReconciler {
         })
     }
 
-    /// Ends the relationships that no resource names. An invalid resource keeps its relationship, because creating it
-    /// again would go back to the resource's initial bundle.
+    /// Deletes the relationships that are not declared by any resource. The relationship of an invalid resource is
+    /// kept, because recreating it would revert to the resource's initial bundle.
     async fn remove_others(
         &self,
         resources: &[&FederatedDomainResource],
@@ -248,7 +248,7 @@ impl FederationReconciler {
     async fn put(&self, wanted: WantedFederation) -> Result<(), String> {
         let fetch_problem = |state: &State| {
             let known = state.federated_domain(&wanted.trust_domain)?;
-            // Bundles are not compared: the resource only provides the initial one.
+            // Bundles are not compared, because the resource provides only the initial bundle.
             let is_current = known.record().managed_by == self.manager()
                 && known.endpoint() == Some(&wanted.endpoint);
             is_current.then(|| known.record().problem.clone())
@@ -258,7 +258,7 @@ impl FederationReconciler {
             Some("") => return Ok(()),
             Some(problem) => return Err(format!("cannot fetch the bundle: {problem}")),
         }
-        // Checking here also covers older cluster formats, and keeps repeated refusals out of the audit log.
+        // Checking here also covers older cluster formats, and keeps repeated denials out of the audit log.
         let bundle = self.consensus.read(|state| {
             state.check_resource_federation(self.cluster.as_str(), wanted.trust_domain.as_str())?;
             let known = state.federated_domain(&wanted.trust_domain);
@@ -275,8 +275,8 @@ impl FederationReconciler {
         self.propose(command::Body::PutFederation(put)).await
     }
 
-    /// Proposes a change, and returns the reason if the state rejects it. A failed proposal is retried on the next
-    /// pass.
+    /// Proposes a change, and returns the reason if the state machine rejects it. A failed proposal is retried on the
+    /// next pass.
     async fn propose(&self, body: command::Body) -> Result<(), String> {
         let actor = resource_actor(
             &self.consensus,

@@ -1,7 +1,8 @@
 //! Controllers for the Kubernetes cluster in the configuration file, and for each connected cluster.
 //!
-//! Except for `publication`, they run only on the leader, and resynchronize fully after a leader change. They trust the API server, never a pod's
-//! own claims. Node attestation is in `mintmark_attestation`, and the bundle ConfigMap in `publication`.
+//! Except for `publication`, the controllers run only on the leader, and perform a full resync after a leader change.
+//! They rely on the API server and never trust a pod's own claims. Node attestation is implemented in
+//! `mintmark_attestation`, and the bundle ConfigMap in `publication`.
 
 #![allow(
     missing_docs,

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Opens the watches of one cluster. Clones share their list of failures.
+/// Opens watches on one cluster. Clones share the same list of failures.
 #[derive(Debug, Clone)]
 pub struct Watcher {
     api: KubernetesClient,
@@ -54,7 +54,7 @@ impl Watcher {
         let changes = stream! {
             let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
             loop {
-                // A reopened watch is healthy even if no object changes.
+                // A watch is considered healthy as soon as it is reopened, even if no objects change.
                 let next = match watch.resume().await {
                     Ok(is_open) => {
                         if is_open {
@@ -80,7 +80,7 @@ impl Watcher {
     }
 }
 
-/// Withdraws its failure when the watch is dropped, as it is on a leader change.
+/// Clears a watch's reported failure when the watch is dropped, for example on a leader change.
 struct WatchHealth {
     watcher: Watcher,
     resource_name: &'static str,

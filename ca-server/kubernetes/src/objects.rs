@@ -16,7 +16,7 @@ pub struct ObjectMetadata {
     pub name: String,
     /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// Distinguishes an object from a later one with the same name.
+    /// Distinguishes an object from a recreated object with the same name.
     pub uid: String,
     pub resource_version: String,
     pub labels: BTreeMap<String, String>,
@@ -126,7 +126,7 @@ impl Pod {
     }
 }
 
-/// Builds selectors, skipping invalid values, which no entry can contain anyway.
+/// Builds selectors, skipping invalid values, since they cannot appear in any entry.
 fn selectors<'a>(kind: &str, facts: impl IntoIterator<Item = (&'a str, String)>) -> Selectors {
     let facts = facts.into_iter().filter(|(_, value)| !value.is_empty());
     let selectors = facts.map(|(name, value)| Selector::new(kind, format!("{name}:{value}")));

@@ -89,7 +89,8 @@ pub struct BundlePublication {
 }
 
 impl RawPublication {
-    /// Validates the section, calling `report_problem` with the key and the problem of each invalid value.
+    /// Validates the section. For each invalid value, calls `report_problem` with the key and a description of the
+    /// problem.
     pub fn check(&self, report_problem: &mut dyn FnMut(&'static str, String)) -> BundlePublication {
         let config_map = self.config_map.as_ref();
         BundlePublication {

@@ -1,4 +1,5 @@
-//! The `[kubernetes]` section: the servers' own cluster, and where the credentials of connected clusters are.
+//! The `[kubernetes]` section, which configures the servers' own cluster and the location of credentials for connected
+//! clusters.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +20,8 @@ const CLUSTER: &str = "kubernetes";
 const KUBECONFIG_DIR: &str = "/etc/mintmark/kubeconfigs";
 /// The agents' attestation method, which is part of their IDs.
 const METHOD: &str = "k8s_psat";
-/// The ConfigMap key that holds the hash of the trust-domain key, with which a new server authenticates the cluster.
+/// The ConfigMap key that holds the hash of the trust-domain key. New servers use this hash to authenticate the
+/// cluster.
 pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 
 /// `[kubernetes]`
@@ -28,13 +30,14 @@ pub const TRUST_DOMAIN_KEY_FIELD: &str = "trust-domain-key";
 pub struct RawKubernetes {
     /// Name of the cluster, as in `attestation.k8s_psat.clusters`; default `kubernetes`.
     pub cluster: Option<String>,
-    /// Path of a kubeconfig; default: use the service account of the server's pod.
+    /// Path of a kubeconfig file. By default, the service account of the server's pod is used.
     pub kubeconfig: Option<PathBuf>,
-    /// Directory with a kubeconfig for each connected cluster, named like the cluster; default `/etc/mintmark/kubeconfigs`.
+    /// Directory containing a kubeconfig for each connected cluster, named after the cluster. Defaults to
+    /// `/etc/mintmark/kubeconfigs`.
     pub kubeconfig_dir: Option<PathBuf>,
     /// Whether kubeconfigs may run credential plugins.
     pub allow_exec: bool,
-    /// Signer name for Pod Certificates, such as `example.org/spiffe`; default: signing is disabled.
+    /// Signer name for Pod Certificates, such as `example.org/spiffe`. If unset, signing is disabled.
     pub signer_name: Option<String>,
     /// Set if the servers are the pods of a StatefulSet and join the cluster automatically.
     pub servers: Option<RawServerPods>,
@@ -201,7 +204,7 @@ impl KubernetesSettings {
         }
     }
 
-    /// Returns the verifier for pods that ask to join as servers, if that is enabled.
+    /// Returns the verifier for pods that request to join as servers, if automatic joining is enabled.
     #[must_use]
     pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
         let set = self.servers.as_ref()?.stateful_set.clone();

@@ -1,8 +1,9 @@
 //! Publishes the trust bundle and the federated bundles as ClusterTrustBundles, which pods can mount as files. See
 //! `publication` for the ConfigMap.
 //!
-//! Each trust domain has its own signer name, because Kubernetes merges all bundles of a signer into one file. An empty
-//! bundle is never written. A bundle is deleted when its federation ends, and objects of other owners are left alone.
+//! Each trust domain has its own signer name, because Kubernetes merges all bundles with the same signer into one file.
+//! An empty bundle is never written. A bundle is deleted when its federation is removed. Objects that belong to other
+//! owners are never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -116,8 +117,8 @@ impl TrustBundlePublisher {
         all.filter(|(_, bundle)| !bundle.x509.is_empty()).collect()
     }
 
-    /// Writes every bundle and deletes obsolete ones. A partner controls its bundle, so a rejected object must not stop
-    /// the others. Returns the first error.
+    /// Writes every bundle and deletes obsolete bundles. Returns the first error. Partners control the content of their
+    /// bundles, so one rejected object must not block the others.
     async fn publish(&self, wanted: &WantedBundles) -> Result<(), KubernetesError> {
         let (mut names, mut outcome) = (BTreeSet::new(), Ok(()));
         for (signer, bundle) in wanted {
@@ -138,7 +139,7 @@ impl TrustBundlePublisher {
             match self.api.apply::<IgnoredAny>(&path, &object).await {
                 Ok(_) => {}
                 Err(error @ KubernetesError::Status { .. }) => outcome = outcome.and(Err(error)),
-                // The API server is unreachable, and each further request would wait for its timeout.
+                // Stop early, because the API server is unreachable and every further request would also time out.
                 Err(error) => return Err(error),
             }
             names.insert(name);

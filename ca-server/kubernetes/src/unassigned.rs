@@ -15,7 +15,8 @@ use crate::resource_actor::resource_actor;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns when all deletions are committed. `apply()` admits nothing new that would need deleting.
+/// Returns once all deletions are committed. In the meantime, `apply()` rejects any new objects that would also have to
+/// be deleted.
 pub async fn delete_unassigned(consensus: &Consensus, cluster: &ConnectedCluster) {
     for body in consensus.read(|state| deletions(state, cluster)) {
         let actor = resource_actor(consensus, cluster.name(), false);

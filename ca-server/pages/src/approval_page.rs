@@ -1,8 +1,8 @@
 //! The WebAuthn approval pages of the HTTP listener: `/approve/REQUEST` and `/authenticator`.
 //!
-//! - There is no sign-in or cookie for another site to abuse. The signature identifies the approver, and `apply()`
-//!   verifies it on every server.
-//! - The displayed text is derived from the bytes whose hash is signed.
+//! - The pages use no sign-in session or cookie that another site could abuse. The approver is identified by the
+//!   signature, which `apply()` verifies on every server.
+//! - The displayed text is derived from the same bytes that are hashed and signed.
 //! - Viewing a request requires its random ID.
 //! - The pages are disabled until an admin configures their origin.
 
@@ -41,7 +41,8 @@ const SCRIPT: &str = include_str!("approval_page/sign.js");
 /// Maximum size of a submitted assertion.
 const BODY_MAX: usize = 16 * 1024;
 
-/// The server's request checks, through which the pages submit approvals. `source` is the caller's address.
+/// The interface through which the pages submit approvals to the server's request checks. `source` is the caller's
+/// address.
 #[tonic::async_trait]
 pub trait ApprovalGate: Send + Sync + 'static {
     /// Rate-limits an unauthenticated request, and rejects it if this server's state is stale.
@@ -181,7 +182,7 @@ async fn show_request(
     Ok(pages.layout.respond("Approve", Markup::default(), body))
 }
 
-/// The button that the script attaches to, and the element in which it reports the result.
+/// Renders the button that the script attaches to, and the element in which the script displays the result.
 fn sign_button(label: &str) -> Markup {
     html! {
         button type="button" { (label) }

@@ -1,6 +1,7 @@
 //! The web pages of the server's HTTP listener: the status page and the WebAuthn approval pages.
 //!
-//! The pages read the replicated state and the audit log. Their only write is an approval, through [`ApprovalGate`].
+//! The pages read the replicated state and the audit log. The only write they perform is submitting an approval through
+//! [`ApprovalGate`].
 
 #![allow(
     missing_docs,

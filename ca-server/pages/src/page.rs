@@ -1,4 +1,4 @@
-//! Serves a page with an inline style and script, which its content security policy allows by hash.
+//! Serves a page with an inline stylesheet and script, both allowed by hash in the page's content security policy.
 
 use axum::response::{Html, IntoResponse as _, Response};
 use base64::Engine as _;

@@ -1,8 +1,8 @@
 //! The status page at `/` of the HTTP listener (`mintmark_runtime::http`).
 //!
-//! The page is read-only, and visible only to the audience in `listen.status_page`. It loads no external resources, and
-//! its content security policy allows only its own style and script, by hash. The cost of a request does not depend on
-//! the number of entries.
+//! The page is read-only, and is visible only to the clients allowed by `listen.status_page`. It loads no external
+//! resources, and its content security policy allows only its own stylesheet and script, by hash. The cost of a request
+//! is independent of the number of entries.
 
 pub mod access;
 mod document;

@@ -1,4 +1,5 @@
-//! Lists the paths by which an identity or a secret can be obtained, each from the credential that it needs.
+//! Lists the paths through which an identity or a secret can be obtained. Each path starts at the credential that it
+//! requires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ pub enum Origin<'a> {
     TokenIssuer(SpiffeId),
     /// A secret of this key.
     ApiKey(&'a ApiKey),
-    /// An unassigned ID. A node that is assigned it later also gets the target.
+    /// An unassigned ID. Any node that is later assigned this ID will also be able to obtain the target.
     Unclaimed(SpiffeId),
 }
 
@@ -27,12 +28,11 @@ pub enum Origin<'a> {
 pub struct AccessPath<'a> {
     /// The credential that is needed.
     pub origin: Origin<'a>,
-    /// From the origin to the target. Empty if the origin has the target identity itself.
+    /// The steps from the origin to the target. Empty if the origin already has the target identity.
     pub steps: Vec<Step<'a>>,
 }
 
-/// Returns at most `limit` ways to obtain the target, the shortest first. Each edge that leaves an origin starts
-/// one path.
+/// Returns up to `limit` paths to the target, shortest first. There is one path for each outgoing edge of an origin.
 #[must_use]
 pub fn paths_to<'a>(state: &'a State, target: Target<'a>, limit: usize) -> Vec<AccessPath<'a>> {
     let mut tokens: BTreeMap<SpiffeId, Vec<&JoinToken>> = BTreeMap::new();

@@ -1,7 +1,8 @@
-//! Finds the agents whose push streams may have news after a range of commands.
+//! Finds the agents that may need an update on their push streams after a range of commands.
 //!
-//! The result may name an agent without news, but never omits one that has some. Changes that concern every agent,
-//! such as a new trust bundle, are left to the caller. The cost is proportional to the changes and the result.
+//! The result may include unaffected agents, but never omits an affected agent. Changes that affect every agent, such
+//! as a new trust bundle, must be handled by the caller. The cost is proportional to the number of changes and the size
+//! of the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,10 @@ use mintmark_state::{Event, EventsDropped, LoggedChange, State, StatePosition, n
 
 use crate::privileged_ids::PrivilegedIds;
 
-/// A change that affects more agents than this is a broadcast.
+/// A change that affects more than this many agents is treated as a broadcast.
 const BROADCAST_THRESHOLD: usize = 64;
 
-/// The order in which agents are told about changes, most urgent first.
+/// The order in which agents are notified of changes, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// A few agents may have lost an entry or their own identity.
@@ -58,14 +59,15 @@ fn keep_most_urgent<K: Ord>(map: &mut BTreeMap<K, Urgency>, key: K, urgency: Urg
     *known = urgency.min(*known);
 }
 
-/// The places in the graph that changed. Collected first, so that a batch of entries under one parent costs one walk.
+/// The parts of the graph that changed. They are collected up front, so that a batch of entries under the same parent
+/// requires only one traversal.
 #[derive(Default)]
 struct Touched<'a> {
     parents: BTreeMap<&'a SpiffeId, Urgency>,
     alias_selectors: BTreeMap<&'a Selectors, Urgency>,
-    /// IDs that agents may have gained or lost as parents.
+    /// Parent IDs that agents may have gained or lost.
     identities: BTreeSet<&'a SpiffeId>,
-    /// Node names, each with the lowest ID of an entry whose agent came or went.
+    /// Maps each node name to the lowest ID among the entries whose agent was added or removed.
     names: BTreeMap<&'a SpiffeId, &'a EntryId>,
     entry_count: usize,
 }
@@ -109,7 +111,7 @@ impl<'a> Touched<'a> {
 /// The agents affected by the commands after `position`, and by entries that expired between `time` and `now`.
 ///
 /// # Errors
-/// [`EventsDropped`] if the changes are no longer known. Any agent may then be affected.
+/// [`EventsDropped`] if the changes are no longer in the change log. In that case, any agent may be affected.
 pub fn affected_agents(
     state: &State,
     position: StatePosition,
@@ -161,7 +163,7 @@ pub fn affected_agents(
     Ok(affected)
 }
 
-/// The agents whose share of the privileged IDs may differ between two indexes.
+/// Returns the agents whose privileged IDs may differ between two indexes.
 #[must_use]
 pub fn agents_with_changed_privileges<'a>(
     state: &'a State,
@@ -203,8 +205,8 @@ fn add_agents_under<'a>(
             affected.add(state.agents_named(name), Urgency::Change);
         }
     }
-    // Every agent that gained a parent is affected already. So if a parent became shared, or ceased to be, its
-    // sole holder is the only agent under it that may still be missing.
+    // Every agent that gained a parent is already marked as affected. So when a parent starts or stops being shared,
+    // the only agent under it that may still need to be marked is its sole holder.
     let mut seen = touched.identities;
     seen.retain(|id| graph.may_have_children(id));
     let mut parents: Vec<&SpiffeId> = seen.iter().copied().collect();

@@ -1,8 +1,10 @@
-//! The difference between the entries that an agent has and those that it may serve now.
+//! Computes the difference between the entries that an agent has and the entries that it is currently authorized to
+//! serve.
 //!
-//! An [`EntryCursor`] stands for the agent's whole entry set, which the change log can reconstruct. The cost of a delta
-//! is the number of the agent's parents plus the number of entries that changed under them. All children of a parent
-//! are visited only if the agent gained or lost that parent, or started or stopped sharing it.
+//! An [`EntryCursor`] represents the agent's full entry set, which can be reconstructed from the change log. The cost
+//! of computing a delta is proportional to the number of the agent's parents plus the number of changed entries under
+//! them. All children of a parent are visited only if the agent gained or lost that parent, or started or stopped
+//! sharing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,11 +15,11 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_state::{EntryGraph, ISSUANCE_CLOCK_SKEW_MAX, State, StatePosition};
 
-/// Identifies the entries that an agent has: those that it was authorized for at one position and time.
+/// Identifies an agent's entry set by the log position and time at which the agent was authorized for it.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryCursor {
     position: StatePosition,
-    /// Bounds of the time, which matters because entries expire without a command.
+    /// Lower and upper bounds on the time of the update. The time matters because entries expire without a command.
     earliest: Timestamp,
     latest: Timestamp,
 }
@@ -33,13 +35,14 @@ impl EntryCursor {
         }
     }
 
-    /// The cursor of an agent that some server updated at this position, at an unknown time before `now`.
+    /// Returns the cursor for an agent that was updated to this position by any server, at an unknown time before
+    /// `now`.
     #[must_use]
     pub fn resumed(position: StatePosition, now: Timestamp) -> Self {
         Self {
             position,
             earliest: Timestamp::from_unix_millis(i64::MIN),
-            // That server's clock may be ahead of the cluster's, and ours behind it.
+            // The other server's clock may be ahead of the cluster time, and this server's clock may be behind it.
             latest: now.saturating_add(ISSUANCE_CLOCK_SKEW_MAX.saturating_mul(2)),
         }
     }
@@ -50,7 +53,7 @@ impl EntryCursor {
 pub struct AuthorizedEntry {
     /// The current version.
     pub entry: Arc<RegistrationEntry>,
-    /// Whether another agent that is not banned also reaches the entry's parent.
+    /// Whether the entry's parent is shared with another agent that is not banned.
     pub is_shared: bool,
 }
 
@@ -63,7 +66,7 @@ pub struct EntryDelta {
     pub entries: Vec<AuthorizedEntry>,
     /// Entries that the agent may have and must drop.
     pub removed: Vec<EntryId>,
-    /// The trust domains that any of the agent's entries federates with now.
+    /// The trust domains that the agent's current entries federate with.
     pub federated_domains: BTreeSet<TrustDomain>,
     /// The trust domains that removed or replaced entries federated with.
     pub former_domains: BTreeSet<TrustDomain>,
@@ -95,7 +98,8 @@ pub fn entry_delta(
         Some(baseline) => delta_from(state, &baseline, &parents, now),
         None => complete_delta(state, &parents, now),
     };
-    // A change of the agent's own assignment makes the delta complete, so the baseline need not know the old one.
+    // A change to the agent's own assignment forces a complete delta, so the baseline does not need to track the
+    // previous assignment.
     let is_denied = |one: &mut AuthorizedEntry| !state.assignments_allow(agent, &one.entry);
     let denied = delta.entries.extract_if(.., is_denied);
     let denied: Vec<_> = denied.map(|one| one.entry.id.clone()).collect();
@@ -110,14 +114,14 @@ pub fn entry_delta(
     delta
 }
 
-/// How many entries the agent may serve, including expired ones that are not pruned yet.
+/// Returns the number of entries that the agent may serve, including expired entries that have not been pruned yet.
 #[must_use]
 pub fn entry_count_of_agent(state: &State, agent: &SpiffeId, now: Timestamp) -> usize {
     let parents = state.entry_graph().parents_of(agent, now).into_iter();
     parents.map(|id| state.entry_index().child_count(id)).sum()
 }
 
-/// `None` if it is not certain which entries the agent has.
+/// Returns `None` if the agent's current entries cannot be determined with certainty.
 fn baseline<'a>(
     state: &'a State,
     agent: &'a SpiffeId,
@@ -129,7 +133,7 @@ fn baseline<'a>(
         return None;
     }
     let parents = graph.parents_of(agent, cursor.earliest);
-    // The agent may or may not have been told that a parent expired.
+    // The agent may or may not have been notified that a parent expired.
     if cursor.latest != cursor.earliest && graph.parents_of(agent, cursor.latest) != parents {
         return None;
     }
@@ -174,7 +178,7 @@ fn delta_from(
     for parent in all_parents {
         candidates.extend(old.graph.changed_under(parent));
         if old.parents.get(parent) == parents.get(parent) {
-            // Also correct if the clock was set back, which revives entries.
+            // This also handles a clock that was set back, which makes expired entries valid again.
             let (after, until) = (earliest.min(now), latest.max(now));
             candidates.extend(state.entry_index().expiring_under(parent, after, until));
         } else {

@@ -1,7 +1,8 @@
-//! Tells each agent which of its SPIFFE IDs lead to a role or a mark, so that it withholds them from brokers.
+//! Computes which of an agent's SPIFFE IDs grant access to a role or to an `admin` or `downstream` entry, so that the
+//! agent can withhold them from brokers.
 //!
-//! The index is derived from the privilege model, and rebuilt only after a change that can affect it. An agent's share costs a
-//! lookup for each of its parents. `apply()` never decides by it.
+//! The index is derived from the privilege model, and is rebuilt only after a change that could affect it. Computing an
+//! agent's privileged IDs takes one lookup per parent. `apply()` never bases decisions on the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::METHOD;
 use mintmark_state::{Event, LoggedChange, State, StatePosition};
 
-/// The SPIFFE IDs that have or lead to a role or a mark.
+/// The SPIFFE IDs that have a role or an `admin` or `downstream` entry, either directly or through another identity.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PrivilegedIds {
     all: BTreeSet<SpiffeId>,
@@ -30,7 +31,7 @@ impl PrivilegedIds {
     }
 }
 
-/// Builds the index, at a cost that is proportional to its size.
+/// Builds the index. The cost is proportional to the size of the index.
 #[must_use]
 pub fn privileged_ids(state: &State) -> PrivilegedIds {
     let all = state.ids_leading_to_roles();
@@ -42,7 +43,7 @@ pub fn privileged_ids(state: &State) -> PrivilegedIds {
     PrivilegedIds { all, by_parent }
 }
 
-/// Returns true unless an index that was correct at `position` certainly still is.
+/// Returns true if an index that was correct at `position` may now be out of date.
 #[must_use]
 pub fn may_outdate_privileged_ids(
     state: &State,
@@ -63,7 +64,7 @@ pub fn may_outdate_privileged_ids(
             LoggedChange::Entry { id, before, .. } => {
                 before.as_deref().is_some_and(matters) || state.entry(id).is_some_and(matters)
             }
-            // The SVID that an agent attests with leads to the agent's node aliases.
+            // The SVID that an agent attests with grants access to the agent's node aliases.
             LoggedChange::Agent {
                 id,
                 selectors_before,

@@ -1,7 +1,8 @@
-//! Reports the progress of an authority replacement: the phase of each kind, the pending acknowledgements and the
-//! estimated end.
+//! Reports the progress of an authority replacement: the phase for each authority kind, the pending acknowledgements
+//! and the estimated completion time.
 //!
-//! It is derived from the state and the time alone, so all servers agree. `rotation` decides the next step.
+//! Progress is derived only from the state and the time, so all servers report the same result. The next step is
+//! determined by `rotation`.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const AWAITED_NAMES_MAX: usize = 100;
 /// The phase of the replacement for one authority kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplacementPhase {
-    /// The next authority is made, and servers show that they can use it.
+    /// The next authority is created, and servers prove that they can use its key.
     Prepare,
     /// It is in the bundle, and agents acknowledge that.
     Activate,
@@ -49,9 +50,9 @@ pub struct AuthorityKindProgress {
     pub agents_total: usize,
     /// Those of them that have done their part.
     pub agents_done: usize,
-    /// Agents and servers that have not, the first of them.
+    /// The first few agents and servers that have not yet completed this phase.
     pub waiting_for: Vec<String>,
-    /// When the last phase ends, as far as one can tell.
+    /// The estimated completion time of the last phase.
     pub expected_completion: Timestamp,
 }
 
@@ -182,7 +183,7 @@ fn active_by(
     if waiting.iter().any(|party| party.until.is_none()) {
         return forced;
     }
-    // An agent that does not come back counts until its own SVID expires.
+    // An agent that stays offline is counted until its own SVID expires.
     let absent = waiting.iter().filter_map(|party| party.until).max();
     absent.unwrap_or(now).min(forced)
 }
@@ -216,7 +217,7 @@ fn withdrawn_by(
     absent.min(last_svid)
 }
 
-/// How long it takes from the activation of the next authority to the end.
+/// Returns the time from the activation of the next authority until the replacement is complete.
 fn withdrawal_takes(state: &State, replacement: &Replacement, kind: AuthorityKind) -> Duration {
     match kind {
         _ if replacement.keep_old => Duration::ZERO,
@@ -227,7 +228,7 @@ fn withdrawal_takes(state: &State, replacement: &Replacement, kind: AuthorityKin
     }
 }
 
-/// The authorities of one kind, as a replacement sees them.
+/// The authorities of one kind that are involved in a replacement.
 struct AuthoritiesOfKind<'a> {
     kind: AuthorityKind,
     phase: ReplacementPhase,

@@ -24,7 +24,8 @@ pub fn describe_request(action: &[u8], changes: &[u8]) -> Option<Vec<String>> {
     Some(lines)
 }
 
-/// Returns the lines for one change. They omit the fields of a new object, which the action's own text has.
+/// Returns the lines that describe one change. The fields of a new object are omitted, because they already appear in
+/// the description of the action.
 fn change_lines(change: &Change) -> Vec<String> {
     if change.action.is_empty() {
         let sources = values_after(change, REACHED_BY).iter();

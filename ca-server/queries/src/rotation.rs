@@ -1,8 +1,8 @@
 //! Plans the rotation of authorities as a pure function of the state and the time.
 //!
-//! At most one step per kind is due at a time, unless it waits for an upstream CA, and performing it makes at most one
-//! other step due. A step that the state would refuse is never due. `mintmark_signer::authority::rotation` performs the
-//! steps.
+//! At most one step per kind is due at a time, except while a step is waiting for an upstream CA. Performing a step
+//! causes at most one further step to become due. A step that the state machine would reject is never reported as due.
+//! The steps are performed by `mintmark_signer::authority::rotation`.
 
 use std::time::Duration;
 
@@ -22,24 +22,26 @@ use mintmark_state::{
 
 /// How long a prepared authority waits for other servers' proofs of possession before it is published.
 ///
-/// Servers without a proof by then count as missing at activation. They do not delay the replacement of a key that a
-/// removed server may know.
+/// Servers that have not submitted a proof by then are counted as missing at activation. They do not delay the
+/// replacement of a key that may be known to a removed server.
 pub const KEY_POSSESSION_PROOF_WAIT: Duration = Duration::from_secs(10);
 
 /// Minimum period over which agents spread the replacement of a tainted authority's SVIDs.
 pub const SVID_REPLACEMENT_PERIOD_MIN: Duration = Duration::from_secs(10);
 
-/// The rate at which SVIDs are replaced alongside normal load: a third of what one small server can sign.
+/// The rate at which SVIDs are replaced in addition to the normal load. This is a third of the signing capacity of one
+/// small server.
 const REPLACED_PER_SECOND: u64 = 400;
 
 /// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
 const REVOCATION_GRACE: Duration = Duration::from_secs(5);
 
-/// An authority from an offline CA needs a successor this long before it expires, or when a quarter of its lifetime
-/// remains if that is less. A signing ceremony can take weeks to arrange.
+/// How long before expiry an authority from an offline CA needs a successor, capped at a quarter of its lifetime. The
+/// lead time is long because a signing ceremony can take weeks to arrange.
 const IMPORT_LEAD_TIME: Duration = Duration::from_hours(60 * 24);
 
-/// How long a successor waits for acknowledgements although it is overdue, as after an outage of the upstream.
+/// How long to wait for acknowledgements before activating a successor that is already overdue, for example after an
+/// upstream outage.
 const LATE_SUCCESSOR_WAIT: Duration = Duration::from_secs(60);
 
 /// A step of an authority's rotation.
@@ -57,14 +59,14 @@ pub enum RotationStep {
         /// ID of the authority.
         id: String,
     },
-    /// Make the authority active. The previously active one becomes old.
+    /// Activate the authority. The previously active authority moves to the old state.
     Activate {
         /// ID of the authority.
         id: String,
         /// Why the authority may become active.
         ground: Ground,
     },
-    /// Remove the authority from the bundle, or abandon it before it signs.
+    /// Remove the authority from the bundle, or discard it before it has been activated.
     Retire {
         /// ID of the authority.
         id: String,
@@ -108,8 +110,8 @@ pub fn pending_x509_authority(state: &State) -> Option<&Authority> {
     all.find(|one| is_on_its_way(one) && !one.tainted)
 }
 
-/// Returns the X.509 authority that shows where the cluster is heading: the pending one, else the active one, else the
-/// last one that it had.
+/// Returns the newest X.509 authority: the pending authority if there is one, otherwise the active authority, otherwise
+/// the cluster's most recent authority.
 #[must_use]
 pub fn newest_x509_authority(state: &State) -> Option<&Authority> {
     pending_x509_authority(state)
@@ -128,7 +130,7 @@ pub fn import_due_at(authority: &Authority) -> Timestamp {
 /// Returns the authorities for which this server has yet to prove possession of the key.
 #[must_use]
 pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authority> {
-    // A leaving server's proof is not required, but it may be the only server available.
+    // A server that is being removed is not required to submit a proof, but it may be the only server available.
     let own = state.server(node_id);
     let mine = own.is_some_and(|server| server.issuing || server.leaving);
     let due = |authority: &&Authority| {
@@ -142,7 +144,7 @@ pub fn authorities_needing_key_proof(state: &State, node_id: u64) -> Vec<Authori
     }
 }
 
-/// Returns the due steps of each authority kind and each key, so that none blocks another.
+/// Returns the steps that are due for each authority kind and each key, so that they do not block each other.
 #[must_use]
 pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationStep> {
     let kinds = ROTATED_KINDS.into_iter();
@@ -159,7 +161,7 @@ pub fn due_steps(state: &State, node_id: u64, now: Timestamp) -> Vec<RotationSte
         .collect()
 }
 
-/// An upstream CA can take weeks to sign, and old authorities and their roots must not stay trusted meanwhile.
+/// An upstream CA can take weeks to sign, and old authorities and their roots must not remain trusted in the meantime.
 fn cleanup_while_upstream_signs(
     state: &State,
     step: &RotationStep,
@@ -181,12 +183,13 @@ fn plan_kind(
 ) -> Option<RotationStep> {
     let settings = state.settings()?;
     let hybrid = kind == AuthorityKind::X509 && settings.pq() == PqMode::Hybrid;
-    // A removed server may have kept the keys that it received before it left, so they are replaced.
+    // Replace any keys that a removed server received before its removal, since it may have kept them.
     let is_outdated = |authority: &Authority| {
-        // A restored successor may be the only authority that partners still trust, so it signs before it is replaced.
+        // A restored successor may be the only authority that partners still trust, so it is activated before being
+        // replaced.
         let is_needed_by_partners =
             is_on_its_way(authority) && state.was_fetched_before_restore(authority, now);
-        // An imported successor took a signing ceremony, and the active key is no less exposed.
+        // Keep an imported successor, because it required a signing ceremony and the active key is at least as exposed.
         let is_imported = is_on_its_way(authority) && authority.offline;
         let is_known =
             state.may_authority_key_be_exposed(authority) && !is_needed_by_partners && !is_imported;
@@ -203,7 +206,7 @@ fn plan_kind(
         .filter(|authority| is_on_its_way(authority))
     {
         let useless = authority.tainted || authority.not_after_ms <= now.unix_millis();
-        // Only one successor per kind can be pending, so retire this one before preparing a better one.
+        // Only one successor per kind can be pending, so retire this successor before preparing its replacement.
         if is_outdated(authority) || useless {
             return Some(RotationStep::Retire {
                 id: authority.id.clone(),
@@ -212,7 +215,8 @@ fn plan_kind(
         on_its_way = Some(authority);
     }
     let is_to_go = active.is_some_and(|active| is_outdated(active) || active.tainted);
-    // The log retains the next key as first sealed, so wait for a data key that no removed server has.
+    // The log retains the next key in the form in which it was first sealed, so wait until there is a data key that is
+    // unknown to all removed servers.
     let is_tainted = active.is_some_and(|active| active.tainted);
     let waits_for_data_key = state.may_data_key_be_exposed() && !is_tainted;
     let step = match on_its_way {
@@ -236,7 +240,7 @@ fn plan_kind(
             plan_prepared(state, next, cold, node_id, now)
         }
         Some(next) => {
-            // Switch early if the successor has another issuer, or either one was imported.
+            // Activate early if the successor has a different issuer, or if either authority was imported.
             let is_moving = |active: &Authority| {
                 active.upstream_chain != next.upstream_chain || active.offline || next.offline
             };
@@ -248,11 +252,11 @@ fn plan_kind(
         .or_else(|| withdrawal(state, kind, now))
 }
 
-/// Plans the withdrawal of a superseded authority in a replacement: it is tainted, then revoked once all its SVIDs have
-/// been replaced.
+/// Plans the withdrawal of a superseded authority during a replacement. The authority is tainted first, then revoked
+/// once all its SVIDs have been replaced.
 ///
-/// JWT-SVIDs that workloads hold cannot be replaced, so a JWT authority is instead retired when its last token expires.
-/// The same happens if an agent never reports back.
+/// JWT-SVIDs that were already delivered to workloads cannot be replaced, so a JWT authority is instead retired when
+/// its last token expires. The same fallback applies if an agent never reports back.
 fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<RotationStep> {
     let mut old = state
         .authorities(kind)
@@ -274,8 +278,8 @@ fn withdrawal(state: &State, kind: AuthorityKind, now: Timestamp) -> Option<Rota
     })
 }
 
-/// Returns the period over which agents replace all valid SVIDs. It grows with their number, up to the time that
-/// regular renewal would take.
+/// Returns the period over which agents replace all valid SVIDs. The period grows with the number of SVIDs, and is
+/// capped at the time that regular renewal would take.
 #[must_use]
 pub fn tainted_svid_replacement_period(state: &State) -> Duration {
     let valid = u64::try_from(state.unexpired_serial_count()).unwrap_or(u64::MAX);
@@ -307,7 +311,8 @@ fn plan_prepared(
     if !next.proven_by.contains(&node_id) {
         return None;
     }
-    // SVIDs are backdated and may not begin before their authority, but an upstream need not backdate.
+    // SVIDs are backdated and must not be valid earlier than their authority, but an upstream CA does not necessarily
+    // backdate its certificates.
     let usable_from = Timestamp::from_unix_millis(next.not_before_ms).saturating_add(SVID_BACKDATE);
     if !next.upstream_chain.is_empty() && now < usable_from {
         return None;
@@ -363,7 +368,8 @@ fn plan_published(
     {
         return None;
     }
-    // A successor is published for hours and this runs after every change, so visit the agents only when it matters.
+    // A successor stays published for hours and this code runs after every change, so iterate over the agents only when
+    // necessary.
     let is_early = |active: &Authority| {
         now < activation_allowed_at(authority_validity(active))
             && !state.may_authority_key_be_exposed(active)
@@ -379,7 +385,7 @@ fn plan_published(
             ground: Ground::Acknowledged,
         });
     }
-    // A tainted authority cannot sign, so waiting would stop issuance.
+    // A tainted authority cannot sign, so waiting would halt issuance.
     let unusable = active.is_some_and(|active| active.tainted);
     let for_servers = state.may_skip_acks_after_server_removal(next.kind(), &missing);
     if unusable || for_servers && has_waited(next, now) {
@@ -414,12 +420,13 @@ fn plan_published(
 
 /// Returns the earliest time at which `next` may be activated without all acknowledgements.
 ///
-/// An upstream can deliver a successor after the deadline, possibly under a new root. Activating it at once would fail
-/// the handshakes of every workload whose agent is a moment behind.
+/// An upstream CA can deliver a successor after the deadline, possibly under a new root. Activating it immediately
+/// would cause handshake failures for every workload whose agent has not yet received the update.
 fn late_activation_at(state: &State, active: &Authority, next: &Authority) -> Timestamp {
     let ca_ttl = Duration::from_secs(state.settings().map_or(0, |one| one.ca_ttl_seconds));
     let wait = if active.offline {
-        // Its deadline is months before it expires, so agents get as long as in a regular rotation.
+        // An offline authority's deadline is months before its expiry, so give agents as much time as in a regular
+        // rotation.
         ca_ttl / 3
     } else if active.upstream_chain.is_empty() && next.upstream_chain.is_empty() {
         return Timestamp::UNIX_EPOCH;

@@ -1,7 +1,7 @@
 //! Issues the credentials of a joining server: its peer certificate, and the data key wrapped to its vault.
 //!
-//! Both are for the keys in the server's committed record, so they exist only after `apply()` has admitted the server
-//! and recorded that in the audit log.
+//! Both credentials are issued for the keys in the server's committed record, so they can be created only after
+//! `apply()` has admitted the server and recorded the admission in the audit log.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::vault::wrap::VaultPublicKey;
 #[derive(Debug, Clone)]
 pub struct AdmissionKeys(pub(crate) Arc<Keyring>);
 
-/// The credentials of an admitted server, and the cluster that they are valid in.
+/// The credentials of an admitted server, and the cluster for which they are valid.
 #[derive(Debug)]
 pub struct ServerCredentials {
     pub cluster_id: [u8; 16],
@@ -39,7 +39,8 @@ struct AdmissionDraft {
 }
 
 impl AdmissionKeys {
-    /// Checks that the vault has the keys for an admission, so that a join token is not consumed in vain.
+    /// Checks that the vault has the keys needed to admit a server, so that a join token is not wasted on an admission
+    /// that would fail.
     ///
     /// # Errors
     /// If there is no cluster yet, or this server has no data key.

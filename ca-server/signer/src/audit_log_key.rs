@@ -1,6 +1,6 @@
 //! The key that signs audit log checkpoints. Each epoch has its own key and its own log.
 //!
-//! The key signs only the size and root that this server has applied, never a text from the caller.
+//! The key signs only the log size and root hash that this server has applied, never caller-supplied data.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::vault::keyring::{Keyring, KeyringError, LOG_KEY_RECORD, RecordKind, S
 
 /// Length of an Ed25519 seed.
 const SEED_BYTES: usize = 32;
-/// Domain separator for deriving the key that hides SPIFFE IDs.
+/// Domain separator for deriving the key used to mask SPIFFE IDs.
 const ID_HIDING_CONTEXT: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the audit log";
 
 /// Uses the audit log's key.
@@ -26,7 +26,7 @@ const ID_HIDING_CONTEXT: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the 
 pub struct AuditLogKey(pub(crate) Arc<Keyring>);
 
 impl AuditLogKey {
-    /// Signs a checkpoint of the log as it is now.
+    /// Signs a checkpoint for the current state of the log.
     ///
     /// # Errors
     /// If there is no cluster yet, or this server is sealed.
@@ -41,7 +41,8 @@ impl AuditLogKey {
         })
     }
 
-    /// Derives the key with which sinks hide SPIFFE IDs. It is the same on all servers, and changes with the epoch.
+    /// Derives the key that sinks use to mask SPIFFE IDs. The key is the same on all servers, and changes with each
+    /// epoch.
     ///
     /// # Errors
     /// If there is no cluster yet, or this server is sealed.
@@ -52,7 +53,7 @@ impl AuditLogKey {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Generates the key of the next epoch, and returns it sealed, with the number of that epoch.
+    /// Generates the key for the next epoch, and returns the sealed key along with the epoch number.
     ///
     /// # Errors
     /// If there is no cluster yet, or this server is sealed.
@@ -80,7 +81,7 @@ impl AuditLogKey {
     }
 }
 
-/// Returns the trust domain and the epoch that follows the state's.
+/// Returns the trust domain and the number of the next epoch.
 pub(crate) fn next_epoch(state: &State) -> Result<(TrustDomain, u64), KeyringError> {
     let trust_domain = state.trust_domain().ok_or(KeyringError::NotInitialized)?;
     Ok((trust_domain.clone(), state.epoch().saturating_add(1)))

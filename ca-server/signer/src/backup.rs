@@ -1,8 +1,8 @@
 //! Writes a backup: the data keys, the state and the audit log, signed with the trust-domain key.
 //!
-//! A backup must be restorable without any server, so it contains the data keys. They leave this crate only inside the
-//! age ciphertext. The caller chooses the recipients and supplies the audit events; everything else comes from one
-//! snapshot of the state. `mintmark_backup` reads this format.
+//! A backup must be restorable without any surviving server, so it contains the data keys. The keys leave this crate
+//! only as part of the age ciphertext. The caller chooses the recipients and supplies the audit events, and everything
+//! else is taken from a single snapshot of the state. The format is read by `mintmark_backup`.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,7 +35,8 @@ pub enum BackupError {
     Sign(#[from] StatementError),
 }
 
-/// Starts backups. The recipients of a backup can decrypt every key, so the caller must authorize and audit them.
+/// Creates backups. The recipients of a backup can decrypt every key, so the caller must authorize them and record them
+/// in the audit log.
 #[derive(Debug, Clone)]
 pub struct BackupKeys(pub(crate) Arc<Keyring>);
 
@@ -121,8 +122,8 @@ impl BackupKeys {
     }
 }
 
-/// A backup in progress: first the state, then the audit events, then the signature. Each step returns the ciphertext
-/// that is complete so far, which may be none.
+/// A backup in progress. The state is written first, followed by the audit events and the signature. Each step returns
+/// the ciphertext produced so far, which may be empty.
 pub struct BackupWriter {
     keyring: Arc<Keyring>,
     trust_domain_key: SealedTrustDomainKey,
@@ -156,7 +157,7 @@ impl BackupWriter {
     pub fn next_state_chunk(&mut self) -> Result<Option<(Vec<u8>, u64)>, BackupError> {
         let rest = self.state.get(self.state_written..).unwrap_or_default();
         let Some(chunk) = rest.chunks(STATE_FRAME_BYTES).next().map(<[u8]>::to_vec) else {
-            // Free the snapshot: the audit log may take much longer to write.
+            // Free the snapshot now, because writing the audit log may take much longer.
             self.state = Vec::new();
             return Ok(None);
         };
@@ -182,7 +183,7 @@ impl BackupWriter {
         Ok(self.ciphertext.take())
     }
 
-    /// Signs everything that was written, and returns the end of the file.
+    /// Signs everything that was written, and returns the remaining bytes of the file.
     ///
     /// # Errors
     /// If signing or encryption fails.
@@ -214,7 +215,8 @@ impl BackupWriter {
     }
 }
 
-/// The output of the encryptor. It is shared, because a [`StreamWriter`] returns its output only at the end.
+/// The encryptor's output buffer. It is shared because a [`StreamWriter`] does not return its output until it is
+/// finished.
 #[derive(Clone, Default)]
 struct Ciphertext(Arc<Mutex<Vec<u8>>>);
 

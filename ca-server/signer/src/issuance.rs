@@ -1,8 +1,8 @@
 //! Issues SVIDs in three steps: prepare, commit, sign.
 //!
 //! Each step consumes a type that only the previous step can produce. A [`Permit`] and a `VerifiedCsr` yield a prepared
-//! SVID, the log turns it into a `Committed`, and only that can be signed. Other crates see only the whole sequence,
-//! as a method of [`SvidIssuer`].
+//! SVID, and committing it to the log yields a `Committed`, which is the only type that can be signed. Other crates can
+//! only run the whole sequence, through a method of [`SvidIssuer`].
 
 pub mod batch;
 mod prepared;
@@ -92,7 +92,7 @@ pub enum IssueError {
     /// This server's clock is skewed, regardless of the cluster's time.
     #[error("this server's clock is {0}, so it cannot issue SVIDs")]
     ClockSkew(ClockOffset),
-    /// The active authority of this kind is tainted or expired, and the next one is not active yet.
+    /// The active authority of this kind is tainted or expired, and the next authority is not active yet.
     #[error("no authority of kind {0} is available for signing")]
     NoAuthority(&'static str),
     #[error("cannot use the authority's key")]
@@ -161,7 +161,8 @@ impl SvidIssuer {
         consensus.read(|state| entry_count_of_agent(state, agent, now))
     }
 
-    /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released when they are proposed.
+    /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released once the intents have been
+    /// proposed.
     pub async fn issue_x509(
         &self,
         permit: Permit,
@@ -210,7 +211,7 @@ impl SvidIssuer {
     /// Issues all SVIDs of one token exchange.
     ///
     /// # Errors
-    /// Fails as a whole if any of them is rejected.
+    /// The whole exchange fails if any SVID is rejected.
     pub async fn issue_for_token_exchange(
         &self,
         permit: Permit,
@@ -263,10 +264,10 @@ impl SvidIssuer {
         self.issue_as_server(subject, csr, None).await
     }
 
-    /// Issues the SVID of a pod that this server has looked up in Kubernetes to the pod's mesh proxy.
+    /// Issues a pod's SVID to its mesh proxy. This server must have looked up the pod in Kubernetes.
     ///
     /// # Errors
-    /// Fails if no entry gives the pod this identity, or for any other [`IssueError`].
+    /// Fails if no entry assigns this identity to the pod, or with any other [`IssueError`].
     pub async fn issue_proxied_svid(
         &self,
         pod: ProxiedPod,
@@ -289,7 +290,7 @@ impl SvidIssuer {
         outcomes.pop().unwrap_or(Err(IssueError::NotReady))
     }
 
-    /// Prepares, commits and signs `count` SVIDs. Those that became stale in the meantime get a second try.
+    /// Prepares, commits and signs `count` SVIDs. SVIDs that become stale during the process are retried once.
     async fn issue<P: PreparedSvid, S>(
         &self,
         count: usize,
@@ -342,7 +343,7 @@ impl SvidIssuer {
             monotonic_now: self.consensus.now(),
             wall_clock_now: self.host.clock.now(),
         };
-        // Check again after the commit: a subject denied in the meantime must not get a signature.
+        // Check again after the commit, so that nothing is signed for a subject that was denied in the meantime.
         let (bundles, checked) = self.consensus.read(|state| {
             let checked: Vec<_> = outcomes
                 .into_values()
@@ -369,7 +370,7 @@ impl SvidIssuer {
     fn prepare_x509(&self, request: &X509Request) -> Result<PreparedX509, IssueError> {
         let (mut resolved, active) =
             self.resolve(&request.subject, SvidForm::X509, AuthorityKind::X509)?;
-        // An upstream may have issued a certificate that lasts longer than the authority.
+        // An upstream CA may have issued a certificate that outlives the authority.
         resolved.validity = resolved.validity.intersection(active.validity);
         let authority = self.parsed(&active)?;
         let serial = Serial::draw(self.host.entropy.as_ref());
@@ -412,7 +413,8 @@ impl SvidIssuer {
     ) -> Result<(ResolvedSubject, ActiveAuthority), IssueError> {
         let now = self.host.clock.now();
         let node_id = self.keyring.node_id();
-        // Check this first: to a clock that is behind, the cluster's time would appear to be ahead.
+        // Check for clock skew first. If the local clock is behind, the cluster's time would wrongly appear to be
+        // ahead.
         if let Some(skew) = self.consensus.check_clock().skew() {
             return Err(IssueError::ClockSkew(skew));
         }
@@ -473,7 +475,7 @@ impl StoredAuthority {
     ) -> Result<Self, IssueError> {
         let authority = state
             .active_authority(kind)
-            // An intent for a tainted authority would be rejected, adding an audit event each time.
+            // Skip tainted authorities, because every intent for them would be rejected and would add an audit event.
             .filter(|authority| state.is_signing_authority(&authority.id, now))
             .ok_or(IssueError::NoAuthority(authority_kind_name(kind)))?;
         let issuer = &state.settings().ok_or(IssueError::NotReady)?.jwt_issuer;
@@ -511,8 +513,8 @@ fn intermediates(authority: &Authority) -> Vec<Vec<u8>> {
     own.chain(issuers).cloned().collect()
 }
 
-/// Fails early if the cluster's time is ahead. Command time never decreases, so one wrong clock leaves it ahead of
-/// correct ones, and each intent would be rejected with an audit event.
+/// Fails early if the cluster's time is ahead. Command time never decreases, so a single fast clock can push it ahead
+/// of correct clocks. Every intent would then be rejected and add an audit event.
 fn check_cluster_time(time: Timestamp, now: Timestamp) -> Result<(), IssueError> {
     let ahead = time.since(now);
     if ahead > ISSUANCE_CLOCK_SKEW_MAX {
@@ -521,7 +523,7 @@ fn check_cluster_time(time: Timestamp, now: Timestamp) -> Result<(), IssueError>
     Ok(())
 }
 
-/// The bundle that a relying party of this trust domain holds.
+/// The trust bundle as seen by a relying party in this trust domain.
 fn own_bundles(state: &State) -> BundleSet {
     let mut bundles = BundleSet::new();
     if let Some(bundle) = state.trust_bundle() {
@@ -530,7 +532,7 @@ fn own_bundles(state: &State) -> BundleSet {
     bundles
 }
 
-/// Returns the actor to record in the command. An agent is already named in the intent.
+/// Returns the actor to record in the command. Agents are omitted because the intent already identifies them.
 fn command_actor(permit: &Permit) -> Option<Actor> {
     let actor = permit.actor();
     (actor.kind() != actor::Kind::Agent).then(|| actor.clone())

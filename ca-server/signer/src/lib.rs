@@ -1,8 +1,8 @@
-//! The signing core: the only code that can open a CA key, or any other record of the vault.
+//! The signing core. This is the only code that can decrypt a CA key or any other vault record.
 //!
-//! Each feature gets a handle from [`Signer`] that performs its own operations on its own records. No public item
-//! returns a CA key, the audit log's key or a data key. `SECURITY.md` lists the files to audit, and the limits of these
-//! guarantees.
+//! [`Signer`] provides a separate handle for each feature, limited to that feature's operations and records. No public
+//! item returns a CA key, the audit log's key or a data key. `SECURITY.md` lists the files to audit and the limits of
+//! these guarantees.
 //!
 //! Callers request SVIDs from the issuer, which commits an intent before it signs:
 //!
@@ -13,7 +13,7 @@
 //! }
 //! ```
 //!
-//! They cannot name the proof of a commit, or call the function that consumes it:
+//! Callers cannot refer to the type that proves a commit, or call the function that consumes it:
 //!
 //! ```compile_fail,E0603
 //! use mintmark_signer::issuance::batch::Committed;
@@ -23,7 +23,7 @@
 //! use mintmark_signer::issuance::release::sign_x509;
 //! ```
 //!
-//! They cannot reach the keyring through a handle, or a data key through the vault:
+//! Callers cannot access the keyring through a handle, or a data key through the vault:
 //!
 //! ```compile_fail,E0616
 //! fn keyring(signer: &mintmark_signer::Signer) {
@@ -37,7 +37,7 @@
 //! }
 //! ```
 //!
-//! They cannot make an upstream authority certify a key of their own:
+//! Callers cannot have their own key certified by an upstream authority:
 //!
 //! ```compile_fail,E0624
 //! let _ = mintmark_signer::authority::upstream::SigningRequest::new;
@@ -90,7 +90,7 @@ pub use self::vault::keyring::KeyringError;
 pub use self::vault::wrap::VaultPublicKey;
 pub use self::vault::{OpenVaultError, Vault, VaultError, kek};
 
-/// The handles to a server's keys. Give each feature only the one that it needs.
+/// The handles to a server's keys. Each feature should receive only the handle that it needs.
 #[derive(Debug, Clone)]
 pub struct Signer {
     pub issuer: Arc<SvidIssuer>,
@@ -106,7 +106,8 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// Starts the jobs that commit intents and rotate keys. It consumes the vault, so that no other code keeps one.
+    /// Starts the jobs that commit intents and rotate keys. Takes ownership of the vault, so that no other code retains
+    /// access to it.
     #[must_use]
     pub fn start(
         host: &Host,

@@ -1,4 +1,4 @@
-//! Generates the keys of a new cluster. They leave this module only sealed.
+//! Generates the keys for a new cluster. The keys never leave this module unsealed.
 
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::svid::x509::VerifiedCsr;
@@ -14,7 +14,7 @@ use crate::vault::keyring::KeyringError;
 use crate::vault::trust_domain_key::{TRUST_DOMAIN_KEY_RECORD, TrustDomainKey};
 use crate::vault::wrap::VaultPublicKey;
 
-/// The key material of the command that initializes a cluster.
+/// The key material for the cluster initialization command.
 #[derive(Debug)]
 pub struct ClusterKeys {
     pub trust_domain_key: KeyRecord,

@@ -1,6 +1,7 @@
 //! Handles for the two kinds of vault record whose plaintext leaves this crate: secrets and operator names.
 //!
-//! Callers pass a typed name, never the name of a record. They authorize the access, and audit the release of a secret.
+//! Callers pass a typed name rather than a raw record name. They are responsible for authorizing access and for
+//! auditing the release of secrets.
 
 use std::sync::Arc;
 

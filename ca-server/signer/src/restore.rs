@@ -1,4 +1,4 @@
-//! The keys of a restore, which runs offline and starts a new epoch with one server.
+//! Key handling for a restore, which runs offline and starts a new epoch with a single server.
 //!
 //! [`RestoredKeys`] takes its [`Vault`] by value, so it cannot be built from the shared vault of a running server. It
 //! wraps data keys only to that vault.
@@ -24,7 +24,7 @@ pub struct RestoredKeys {
 }
 
 impl RestoredKeys {
-    /// Takes the data keys from the head of a decrypted backup.
+    /// Takes the data keys from the header of a decrypted backup.
     ///
     /// # Errors
     /// If a key has the wrong length.
@@ -55,10 +55,10 @@ impl RestoredKeys {
         Ok(Self { vault, keys })
     }
 
-    /// Returns the peer certificate and the wrapped data keys of server `node_id`, for the epoch after the state's.
+    /// Returns the peer certificate and wrapped data keys of server `node_id` for the next epoch.
     ///
     /// # Errors
-    /// If the data keys do not open the state's trust-domain key.
+    /// Fails if the state's trust-domain key cannot be decrypted with the data keys.
     pub fn credentials_for(
         &self,
         state: &State,
@@ -80,7 +80,7 @@ impl RestoredKeys {
         Ok((certificate, wrapped))
     }
 
-    /// Generates the audit log key of the epoch after the state's.
+    /// Generates the audit log key for the next epoch.
     ///
     /// # Errors
     /// If the state has no cluster, or there is no data key.

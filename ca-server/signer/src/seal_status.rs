@@ -1,6 +1,6 @@
 //! The handle that reports whether the server is sealed, and unseals it.
 //!
-//! Services and jobs hold this instead of the [`Vault`], from which they could start a signer of their own.
+//! Services and jobs hold this handle instead of the [`Vault`], which would allow them to start their own signer.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! A server's vault: its key pair, which unwraps the cluster's data keys, which in turn decrypt vault records.
+//! A server's vault. Its key pair unwraps the cluster's data keys, and the data keys decrypt vault records.
 //!
-//! A server whose KEK is missing is *sealed*. It replicates everything but decrypts nothing, reports that it is sealed,
-//! and can be unsealed later without a restart. Unwrapped data keys are kept only in memory, and decrypted signing keys
-//! in the [`keyring`]. The sealed records are stored in the replicated state.
+//! A server without its KEK is *sealed*. It continues to replicate data but cannot decrypt anything. It reports that it
+//! is sealed, and can be unsealed later without a restart. Unwrapped data keys are kept only in memory, and decrypted
+//! signing keys are kept in the [`keyring`]. The sealed records are stored in the replicated state.
 
 pub mod kek;
 pub(crate) mod kek_keeper;
@@ -33,13 +33,13 @@ use self::wrap::{VaultKeyPair, VaultPublicKey, WrapContext, WrapError};
 pub enum VaultError {
     #[error("this server is sealed: its key-encryption key is missing")]
     Sealed,
-    /// The state holds no data key wrapped to this server.
+    /// The state does not contain a data key wrapped for this server.
     #[error("data key {version} was not wrapped for this server")]
     NoWrappedDataKey {
         /// The version of the missing data key.
         version: u32,
     },
-    /// A backup holds a data key of the wrong length.
+    /// A data key in a backup has the wrong length.
     #[error("data key {version} is malformed")]
     MalformedDataKey { version: u32 },
     #[error("cannot decrypt the cluster's data key")]
@@ -63,18 +63,20 @@ struct VaultState {
     health: KekHealth,
 }
 
-/// The sealed file, and the settings that open it. A migration replaces both.
+/// The sealed file and the settings needed to decrypt it. A migration replaces both.
 struct Protection {
     sealed: SealedKeyPair,
     settings: KekSettings,
 }
 
 impl Vault {
-    /// Opens the vault on disk, or creates one. An existing vault that key services protect stays sealed, so that
-    /// their outage cannot delay replication: a [`crate::KekKeeper`] or [`Self::unseal_with_services`] unseals it.
+    /// Opens or creates the vault on disk. An existing vault protected by key services stays sealed, so that a key
+    /// service outage cannot delay replication. It is unsealed later by a [`crate::KekKeeper`] or by
+    /// [`Self::unseal_with_services`].
     ///
     /// # Errors
-    /// As [`Self::open_or_create`], or if a key service fails for a new vault.
+    /// Returns the same errors as [`Self::open_or_create`]. Also fails if a key service fails while a new vault is
+    /// being created.
     pub async fn open(
         host: &Host,
         file: &Path,
@@ -150,7 +152,8 @@ impl Vault {
         }
     }
 
-    /// Tries each wrapped copy of the KEK once, for a command that cannot wait. Does nothing if there are none.
+    /// Tries each wrapped copy of the KEK once, for commands that cannot wait for retries. Does nothing if there are no
+    /// wrapped copies.
     ///
     /// # Errors
     /// [`OpenVaultError::NoUsableCopy`], with the failure of each copy.
@@ -204,7 +207,8 @@ impl Vault {
     /// Unwraps and caches a data key that was wrapped to this server.
     ///
     /// # Errors
-    /// [`VaultError::Sealed`] without a KEK. Any other error means that the key was not wrapped to this server.
+    /// Returns [`VaultError::Sealed`] if the KEK is not available. Any other error means that the key was not wrapped
+    /// for this server.
     pub(crate) fn data_key(
         &self,
         cluster_id: &[u8],
@@ -265,7 +269,7 @@ pub enum OpenVaultError {
     /// The KEK or the sealed file cannot be used.
     #[error("cannot open the vault")]
     Kek(#[from] KekError),
-    /// There is no vault yet, and no KEK to seal a new one under.
+    /// The vault does not exist yet, and no KEK is available to seal a new vault.
     #[error("a new vault requires a key-encryption key, but the configured key is missing")]
     NoKek,
     #[error("no key service could unwrap the key-encryption key: {}", .0.join("; "))]

@@ -153,7 +153,8 @@ impl wire::agent_server::Agent for AgentService {
         let (_, permit) = self.guard.authorize(&request, Action::RenewAgent).await?;
         let params = request.into_inner().params;
         let agent = permit.agent().ok_or_else(missing_agent_error)?;
-        // No grace period: SPIRE agents re-attest on their own, and treat this error as a fault on their side.
+        // There is no grace period, because SPIRE agents re-attest automatically and treat this error as a client-side
+        // fault.
         self.guard
             .check_may_renew_without_attesting(&agent.id, Duration::ZERO)?;
         let params = params.ok_or_else(|| ApiError::invalid("params", "is missing"))?;
@@ -164,8 +165,8 @@ impl wire::agent_server::Agent for AgentService {
         Ok(Response::new(wire::RenewAgentResponse { svid }))
     }
 
-    /// Ignores the idempotency key: the token is not stored, so it could not be returned a second time. An unused token
-    /// simply expires.
+    /// Ignores the idempotency key, because the token is not stored and could not be returned a second time. An unused
+    /// token simply expires.
     async fn create_join_token(
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
@@ -182,7 +183,7 @@ impl wire::agent_server::Agent for AgentService {
             (state.trust_domain().cloned(), may_choose)
         });
         let domain = domain.ok_or(ApiError::NotReady("the cluster is not initialized"))?;
-        // An agent's ID ends in its token, so choosing the token would let the caller claim another agent's ID.
+        // An agent's ID ends with its join token, so a caller that chooses the token could claim another agent's ID.
         if !may_choose && !request.get_ref().token.is_empty() {
             let problem = "requires the admin role; omit it";
             return Err(ApiError::invalid("token", problem).into());
@@ -218,7 +219,7 @@ impl wire::agent_server::Agent for AgentService {
 }
 
 impl AgentService {
-    /// Requires approval if the token's node could give itself a privileged entry or a role.
+    /// Requires approval if the node that joins with the token could obtain a privileged entry or a role.
     async fn allow_token(
         &self,
         permit: &Permit,

@@ -5,8 +5,8 @@
 //! proofs are public. Tiles are served individually, for commands that copy or search the log. A search returns only
 //! matching events.
 //!
-//! A call can request a fresh read (`consistency`); for a stream, that applies to its start. Reading is implemented in
-//! `mintmark_audit::tail`, and checkpoint signing in `mintmark_audit::checkpoint`.
+//! A call can request a fresh read (`consistency`). For streams, this applies to the start of the stream. Reading is
+//! implemented in `mintmark_audit::tail`, and checkpoint signing in `mintmark_audit::checkpoint`.
 
 use std::iter;
 use std::ops::Range;
@@ -144,7 +144,7 @@ impl wire::audit_server::Audit for AuditService {
         });
         let tree_size = proof_size(leaf_index, tree_size, size, signed)?;
         let hashes = self.audit.hashes();
-        // After a timeout, the proof below fails because the hashes are not recorded.
+        // If this times out, building the proof below will fail because the hashes have not been recorded.
         let _ = tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(tree_size)).await;
         let proof = hashes
             .prove_inclusion(leaf_index, tree_size)
@@ -192,7 +192,7 @@ impl wire::audit_server::Audit for AuditService {
 }
 
 impl AuditService {
-    /// Returns the index of the first of the last `wanted` events visible to the caller, looking back at most
+    /// Returns the index at which the last `wanted` events visible to the caller begin, looking back at most
     /// `LOOK_BACK_MAX` events.
     async fn last_in_sight(
         &self,
@@ -282,8 +282,8 @@ fn log_info(state: &State) -> Result<wire::LogInfo, ApiError> {
     })
 }
 
-/// Chooses the tree size for a proof: the requested size if given, else that of the last checkpoint if it covers the
-/// leaf (its root is signed), else that of the whole log.
+/// Chooses the tree size for a proof. Uses the requested size if given. Otherwise, prefers the last checkpoint, whose
+/// root is signed, and uses the full log size if that checkpoint does not cover the leaf.
 fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiError> {
     let chosen = match asked {
         0 if leaf < signed => signed,
@@ -305,7 +305,7 @@ fn proof_size(leaf: u64, asked: u64, size: u64, signed: u64) -> Result<u64, ApiE
     Ok(chosen)
 }
 
-/// How long a stream may be idle before its caller is authorized again.
+/// How long a stream may be idle before the caller's authorization is rechecked.
 const CALLER_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Streams up to `left` events that are visible to the caller, for as long as it remains authorized.

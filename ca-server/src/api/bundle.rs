@@ -1,7 +1,7 @@
 //! SPIRE's `Bundle` service.
 //!
-//! The public bundle is always the one that currently verifies this cluster's SVIDs. The cluster's own authorities are
-//! added and removed only by rotation. See `federated` for the bundles of other trust domains, and
+//! The public bundle always contains the authorities that currently verify this cluster's SVIDs. The cluster's own
+//! authorities are added and removed only by rotation. See `federated` for the bundles of other trust domains, and
 //! `foreign_authorities` for appending another server's authorities.
 
 mod federated;

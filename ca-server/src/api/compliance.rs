@@ -1,7 +1,7 @@
 //! `mintmark.compliance.v1`: audit-logged reports, access reviews and incidents.
 //!
-//! Every change is proposed to the log, where the state accepts or rejects it, and the response reflects the resulting
-//! state. The CLI generates the contents of reports.
+//! Every change is proposed to the log and accepted or rejected by the state machine. The response reflects the
+//! resulting state. The CLI generates the contents of reports.
 
 use mintmark_access::Action;
 use mintmark_audit::AuditLog;
@@ -76,7 +76,7 @@ impl wire::compliance_server::Compliance for ComplianceService {
         let body = command::Body::OpenIncident(OpenIncident { incident });
         let proposed = self.guard.propose(permit.proposer(), body, key);
         proposed.await?;
-        // The state assigns the number, so look up the latest incident with this text.
+        // The incident number is assigned by the state machine, so look up the latest incident with this text.
         self.find_incident(|one| one.text == asked.text && one.aware_at_ms == asked.aware_at_ms)
     }
 

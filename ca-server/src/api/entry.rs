@@ -33,7 +33,7 @@ use crate::request::error::{ApiError, missing_agent_error};
 use crate::request::stream_caller::StreamCaller;
 use crate::request::{RequestGuard, parse_idempotency_key};
 
-/// Attempts at an update that conflicts with concurrent changes to the same entry.
+/// Maximum number of attempts for an update that conflicts with concurrent changes to the same entry.
 const ATTEMPTS: u32 = 4;
 
 /// Implements SPIRE's `Entry` service.
@@ -137,8 +137,8 @@ impl wire::entry_server::Entry for EntryService {
         Ok(Response::new(wire::BatchCreateEntryResponse { results }))
     }
 
-    /// Ignores the idempotency key: the command depends on the current entry, and repeating an update gives the same
-    /// result.
+    /// Ignores the idempotency key, because the command depends on the current entry and repeating an update has the
+    /// same result.
     async fn batch_update_entry(
         &self,
         request: Request<wire::BatchUpdateEntryRequest>,
@@ -278,13 +278,14 @@ impl EntryService {
         Ok(entry)
     }
 
-    /// Applies the limits of an import, which `apply()` does not know in older cluster formats.
+    /// Enforces the import restrictions, which `apply()` does not check in older cluster formats.
     fn check_import(&self, permit: &Permit, entry: &RegistrationEntry) -> Result<(), ApiError> {
         let Some(import) = permit.import() else {
             return Ok(());
         };
         let checked = self.0.consensus.read(|state| {
-            // Scoped roles have these limits anyway, and must not learn about identities outside their scope.
+            // Scoped roles are already subject to these restrictions, and must not learn about identities outside their
+            // scope.
             if !permit.view(state).is_unrestricted() {
                 return Ok(());
             }
@@ -296,7 +297,8 @@ impl EntryService {
         })
     }
 
-    /// Only callers with unrestricted scope may choose an ID. Others could probe which IDs exist outside their scope.
+    /// Only callers with unrestricted scope may choose an ID. Otherwise, a scoped caller could probe for IDs outside
+    /// its scope.
     fn check_may_choose(&self, permit: &Permit) -> Result<(), ApiError> {
         let sees_all = self
             .0
@@ -347,7 +349,7 @@ impl EntryService {
             let again = self
                 .propose_items(proposer, None, again.collect(), body)
                 .await;
-            // If the retry fails, keep the previous outcomes; these items stay stale.
+            // If the retry fails, keep the previous outcomes, so these items are still reported as stale.
             let Ok(decided) = again else { break };
             for ((outcome, _), decided) in stale.iter_mut().zip(decided) {
                 **outcome = decided;
@@ -356,8 +358,8 @@ impl EntryService {
         Ok(outcomes)
     }
 
-    /// Returns true if the local state has the updated entry, visible to the caller and at least at the caller's
-    /// revision. Also returns true if the update has no valid ID.
+    /// Returns true if the entry to update exists in the local state, is visible to the caller, and is at or beyond the
+    /// caller's revision. Also returns true if the update has no valid ID.
     fn knows(
         &self,
         permit: &Permit,
@@ -401,9 +403,8 @@ impl EntryService {
         })
     }
 
-    /// Rejects an update that is based on an older revision and would undo later changes. An update that leaves the
-    /// entry unchanged is accepted. So is a revision that does not exist yet: it predates a restore or comes from
-    /// another cluster.
+    /// Rejects an update that is based on an older revision and would undo later changes. A no-op update is accepted. A
+    /// revision that does not exist yet is also accepted, since it must predate a restore or come from another cluster.
     fn check_given_revision(
         &self,
         wanted: &RegistrationEntry,
@@ -431,7 +432,7 @@ impl EntryService {
         self.0.consensus.read(|state| state.hide_join_tokens(entry));
     }
 
-    /// Rejects early, without an audit event, an entry that every server would reject.
+    /// Rejects an entry up front if every server would reject it. No audit event is recorded.
     fn validate(&self, entry: &RegistrationEntry) -> Result<(), ApiError> {
         self.0.consensus.read(|state| {
             let domain = state
@@ -444,15 +445,15 @@ impl EntryService {
     }
 }
 
-/// Returns the revision that an update is based on, but only if the mask selects it. SPIRE's clients send no mask, and
-/// whichever revision they happen to have.
+/// Returns the revision that an update is based on, but only if the mask selects it. SPIRE's clients do not send a
+/// mask, and may send an arbitrary revision.
 fn given_revision(update: &types::Entry, mask: Option<&types::EntryMask>) -> Option<u64> {
     let counts = mask.is_some_and(|mask| mask.revision_number);
     let base_revision = u64::try_from(update.revision_number).ok();
     base_revision.filter(|base_revision| counts && *base_revision > 0)
 }
 
-/// Limits the number of DNS names to the maximum for a certificate.
+/// Checks that the number of DNS names does not exceed the maximum for a certificate.
 fn check_dns_names(entry: &RegistrationEntry) -> Result<(), ApiError> {
     let count = entry.dns_names.len();
     if count > DNS_NAMES_MAX {

@@ -1,8 +1,8 @@
 //! `mintmark.exchange.v1`: exchanges third-party tokens, such as those of CI jobs, for SVIDs.
 //!
-//! - A token is recorded as spent in the log before anything is signed for it.
+//! - A token is marked as used in the log before any SVID is signed for it.
 //! - Per-address rate limits are checked before any cryptography.
-//! - Errors may repeat the token's own claims, but reveal nothing about entries.
+//! - Errors may include the token's claims, but reveal nothing about entries.
 
 mod delegations;
 
@@ -209,7 +209,8 @@ impl ExchangeService {
         })
     }
 
-    /// Verifies a token. An issuer that was just added through another server may not have been replicated here yet.
+    /// Verifies a token, allowing for an issuer that was just added through another server and has not been replicated
+    /// here yet.
     async fn verify(
         &self,
         caller: &Caller,
@@ -234,7 +235,8 @@ impl ExchangeService {
         })
     }
 
-    /// Returns the entry for a token, and its revision. The match must be unique unless the caller names the SPIFFE ID.
+    /// Returns the entry that matches a token, along with its revision. The match must be unique unless the caller
+    /// specifies the SPIFFE ID.
     async fn find_entry(
         &self,
         evidence: &ProgramTokenEvidence,
@@ -282,7 +284,7 @@ impl ExchangeService {
         domain.ok_or(ApiError::NotReady("the cluster is not initialized"))
     }
 
-    /// Fills in the default audience, and performs the validation that the state does not.
+    /// Fills in the default audience and performs the validation that is not done by the state machine.
     fn complete_issuer(&self, mut wire: wire::TokenIssuer) -> Result<wire::TokenIssuer, ApiError> {
         if wire.audience.is_empty() {
             wire.audience = format!("mintmark:{}", self.trust_domain()?);

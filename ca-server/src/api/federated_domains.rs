@@ -24,7 +24,7 @@ pub(super) fn ok_status() -> types::Status {
 /// Returns the status of a failed batch item.
 ///
 /// # Errors
-/// Passes approval errors through, because they apply to the whole call, which must be repeated once it is approved.
+/// Propagates approval errors, because they apply to the whole call. The client must retry the call after approval.
 pub(super) fn error_status(error: ApiError) -> Result<types::Status, ApiError> {
     match error {
         ApiError::ApprovalNeeded { .. } | ApiError::RequestEnded { .. } => Err(error),

@@ -23,7 +23,7 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 
 /// Approximate size limit of a page: half of the response limit.
 const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum number of `admin` entries whose SPIFFE IDs a status lists.
+/// Maximum number of `admin` entry SPIFFE IDs listed in a status response.
 const LISTED_ADMIN_IDS_MAX: usize = 100;
 
 /// Implements `mintmark.governance.v1.Governance`.
@@ -111,7 +111,7 @@ impl wire::governance_server::Governance for GovernanceService {
         let now = self.0.host.clock.now();
         let looked = self.0.read_with_query_slot(&caller, |state| {
             let operators = state.operators().map(|one| record::Operator {
-                // A lockout is shown as a suspension, because resuming the operator lifts either.
+                // A lockout is shown as a suspension, because resuming the operator clears both.
                 suspended: one.suspended || state.operator_locked_out_until(&one.id, now).is_some(),
                 ..record::Operator::from(one)
             });
@@ -207,8 +207,8 @@ fn status(state: &State, now: Timestamp) -> wire::GetStatusResponse {
     }
 }
 
-/// Takes one page from `records`, which must be sorted by ID, and ends it early at the size limit. Returns the page and
-/// the next page token, which is empty on the last page.
+/// Takes one page from `records`, which must be sorted by ID, stopping early if the size limit is reached. Returns the
+/// page and the next page token, which is empty on the last page.
 pub(super) fn take_size_limited_page<T: Message>(
     page: &PageRequest,
     records: impl Iterator<Item = T>,

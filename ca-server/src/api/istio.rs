@@ -1,7 +1,7 @@
-//! `istio.v1.auth`: issues the SVIDs of pods to Istio's proxies, as far as `mintmark_istio` allows.
+//! `istio.v1.auth`: issues pod SVIDs to Istio proxies, subject to the checks in `mintmark_istio`.
 //!
-//! Callers have no SVID and no role: they authenticate with a service account token. The service is offered only if
-//! `[istio]` is configured.
+//! Callers authenticate with a service account token and have no SVID or role. The service is only enabled if `[istio]`
+//! is configured.
 
 use std::sync::Arc;
 

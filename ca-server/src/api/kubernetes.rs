@@ -74,8 +74,8 @@ impl wire::kubernetes_clusters_server::KubernetesClusters for KubernetesService 
     }
 }
 
-/// Refuses a first assignment that would delete every entry of a cluster from the configuration file. That is the
-/// effect of reusing its name, or of forgetting `--scope`.
+/// Rejects an initial assignment that would delete all entries of a cluster defined in the configuration file. This
+/// happens if the user reuses the cluster's name or forgets `--scope`.
 fn check_keeps_entries(state: &State, spec: &wire::Cluster) -> Result<(), ApiError> {
     let name = spec.name.as_str();
     let new = ConnectedCluster::new(spec.clone(), 0);

@@ -1,7 +1,7 @@
 //! SPIRE's `LocalAuthority` service, with SPIRE's steps and errors.
 //!
-//! In SPIRE, each server rotates its own authorities. Here the cluster has one set, so a request to any server applies
-//! to all. Remote requests need approval, as in our own service.
+//! In SPIRE, each server rotates its own authorities. In Mintmark, the cluster has a single set of authorities, so a
+//! request to any server affects all servers. Remote requests require approval, as they do in Mintmark's native API.
 
 mod offline_ca;
 
@@ -65,14 +65,14 @@ impl AuthoritySlots {
     }
 }
 
-/// The subject key identifier of the authority that signed this one, if another one did.
+/// Returns the subject key identifier of the upstream authority that signed this authority, if any.
 fn upstream_id(authority: &Authority) -> Option<String> {
     let above = CaCertificate::parse(authority.upstream_chain.first()?).ok()?;
     Some(above.id().to_owned())
 }
 
-/// Returns true if a tainted authority has left the bundle. Rotation removes it automatically once it is no longer
-/// needed.
+/// Returns true if a tainted authority has been removed from the bundle. Rotation removes it automatically once it is
+/// no longer needed.
 fn is_withdrawn(authority: &Authority) -> bool {
     let gone = [AuthorityState::Retired, AuthorityState::Revoked];
     authority.tainted && gone.contains(&authority.state())
@@ -171,8 +171,8 @@ impl LocalAuthorityService {
         }
     }
 
-    /// Waits briefly until all parties have the authority. Returns the ground for activating it, or `None` if it cannot
-    /// sign.
+    /// Waits briefly for all parties to receive the authority. Returns the justification for activating it, or `None`
+    /// if it cannot sign.
     async fn wait_until_known(&self, id: &str) -> Option<Ground> {
         let began = Instant::now();
         loop {
@@ -256,7 +256,7 @@ impl LocalAuthorityService {
         }
         let is_below = |one: &Authority| upstream_id(one).as_ref() == Some(&id);
         let below: Vec<_> = slots.old.iter().filter(|old| is_below(old)).collect();
-        // The rotation may have taken the tainted ones out of the bundle already.
+        // Rotation may have already removed the tainted authorities from the bundle.
         let was_withdrawn = |state: &State| {
             let mut all = state.authorities(X509);
             all.any(|one| is_withdrawn(one) && is_below(one))

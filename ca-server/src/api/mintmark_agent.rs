@@ -1,8 +1,8 @@
 //! Mintmark's agent protocol, `mintmark.agent.v1`.
 //!
-//! One stream delivers everything that an agent may serve as it commits, each update with its position. Anything that
-//! makes an agent discard its identity is first confirmed with a read index. A server that has lost its leader reports
-//! `stale` and keeps the stream open.
+//! A single stream delivers everything that an agent may serve as changes are committed. Each update includes its
+//! position. Any response that would make an agent discard its identity is first confirmed with a read index. A server
+//! that has lost its leader reports `stale` and keeps the stream open.
 
 mod epoch_conflict;
 pub mod framing;
@@ -74,7 +74,8 @@ impl wire::agent_server::Agent for MintmarkAgentService {
                 limit: NONCE_MAX,
             })?;
         }
-        // The cached statement costs no cryptography, so it needs no more of a limit than the bundle.
+        // Returning the cached statement requires no cryptographic operations, so it does not need stricter limits than
+        // the bundle.
         let slot = match nonce.is_empty() && known.is_none() {
             true => None,
             false => self.guard.admit_statement(&caller).await?,
@@ -232,7 +233,7 @@ impl wire::agent_server::Agent for MintmarkAgentService {
         if position.epoch != epoch {
             Err(no_leaf())?;
         }
-        // This server may be behind the one that issued it.
+        // This server may be lagging behind the server that issued the SVID.
         if position.leaf_index >= size {
             Err(ApiError::OutsideAuditLog {
                 item_name: format!("leaf {}", position.leaf_index),
@@ -329,8 +330,8 @@ fn issued(signed: SignedX509) -> wire::IssuedX509 {
     }
 }
 
-/// Builds the batch response. If every item failed because of this server, such as for clock skew or a lost quorum, the
-/// whole call fails, so that the agent fails over.
+/// Builds the batch response. If every item failed due to a problem with this server, such as clock skew or loss of
+/// quorum, the whole call fails so that the agent fails over.
 fn answered(
     mut outcomes: Vec<Result<SignedX509, ApiError>>,
     about: impl Fn(usize) -> Span,
@@ -344,7 +345,7 @@ fn answered(
             )
         })
     };
-    // Only the status of a whole call can carry a retry hint.
+    // A retry hint can only be attached to the call's status, not to individual items.
     let is_shed = matches!(outcomes.as_slice(), [Err(ApiError::Overloaded(_))]);
     if (is_shed || outcomes.iter().all(is_of_server))
         && let Some(Err(error)) = outcomes.pop()

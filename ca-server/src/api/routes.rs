@@ -1,8 +1,8 @@
 //! The table of all gRPC services, and their routes.
 //!
-//! The TCP listener and the admin socket offer the same services with the same message limits, including reflection and
-//! health. Every offered method has an action in `mintmark_access::roles`. Clients without a certificate have lower
-//! limits (`mintmark_runtime::grpc::AnonymousClientLimits`).
+//! The TCP listener and the admin socket expose the same services, including reflection and health, with the same
+//! message size limits. Every exposed method has a corresponding action in `mintmark_access::roles`. Clients without a
+//! certificate have lower limits (`mintmark_runtime::grpc::AnonymousClientLimits`).
 
 use axum::middleware::from_fn_with_state;
 use mintmark_proto::descriptors;
@@ -79,9 +79,11 @@ use super::trust_domain::TrustDomainService;
 
 /// Maximum request size: 500 CSRs with ample room.
 pub const API_REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum request size for sign-in, token exchange and secrets: a token or a few keys, a CSR and a chain.
+/// Maximum request size for sign-in, token exchange and secrets. These requests contain at most a token or a few keys,
+/// a CSR and a certificate chain.
 const SIGN_IN_REQUEST_BYTES_MAX: usize = 128 * 1024;
-/// Maximum response size. SPIRE's agents accept 4 MiB by default, and ours more. Large lists are paginated.
+/// Maximum response size. SPIRE agents accept 4 MiB by default, and Mintmark agents have a higher limit. Large lists
+/// are paginated.
 pub const API_RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Defines the service table: each service's name, implementation, action prefix, and request and response size limits.

@@ -1,8 +1,8 @@
 //! `mintmark.secrets.v1.Secrets`: workload secrets.
 //!
-//! A value is encrypted before it is proposed to the log, and is released only after the audit event for the release is
-//! committed. An agent that already has the current version receives no value and causes no event. The access rules are
-//! in `mintmark_state::secrets`; the agent attests the workload.
+//! Values are encrypted before they are proposed to the log, and are released only after the corresponding audit event
+//! is committed. If an agent already has the current version, no value is sent and no event is recorded. The access
+//! rules are defined in `mintmark_state::secrets`, and workload attestation is done by the agent.
 
 use mintmark_access::Action;
 use mintmark_access::proposer::Proposer;
@@ -25,7 +25,7 @@ use crate::request::{RequestGuard, check_accepted, parse_idempotency_key};
 
 /// Maximum number of entries that an agent may list for one workload.
 const ENTRIES_MAX: usize = 1_000;
-/// Attempts at an operation that conflicts with concurrent changes to the same secret.
+/// Maximum number of attempts for an operation that conflicts with concurrent changes to the same secret.
 const ATTEMPTS: usize = 3;
 
 /// Implements `mintmark.secrets.v1.Secrets`.
@@ -233,8 +233,8 @@ impl SecretsService {
         self.find(&name)
     }
 
-    /// Names the secret and the workload of a denied release, as far as the state confirms them. A name that no secret
-    /// has may be a value that was typed in its place.
+    /// Identifies the secret and workload involved in a denied release, using only information confirmed by the state.
+    /// An unknown name is omitted, because it may be a secret value entered by mistake.
     fn denial_target(&self, agent: &SpiffeId, name: &SecretName, ids: &[EntryId]) -> DenialTarget {
         let now = self.guard.host.clock.now();
         self.guard.consensus.read(|state| {
@@ -276,7 +276,7 @@ impl SecretsService {
         Ok(self.vault.seal(name, version, &value)?)
     }
 
-    /// Looks up the value, provided that one of these entries grants it to a workload of the calling agent.
+    /// Looks up the value, provided that one of these entries grants a workload of the calling agent access to it.
     async fn find_for_workload(
         &self,
         proposer: &Proposer,
@@ -301,15 +301,16 @@ impl SecretsService {
         if !matches!(found, Err(ApiError::Refused { .. })) {
             return found;
         }
-        // Access may have just been granted through another server, and not be applied here yet.
+        // Access may have just been granted through another server, and the change may not have been applied locally
+        // yet.
         let read = consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         consensus.read(find)
     }
 
-    /// Releases a value to a workload with these entries, or to an operator, unless the caller already has it. This is
-    /// the only path to a value. It is decrypted first, so that the audit log never records a release that this server
-    /// could not perform.
+    /// Releases a value to an operator or to a workload with these entries, unless the caller already has it. This is
+    /// the only way to obtain a value. The value is decrypted first, so that the audit log never records a release that
+    /// this server could not perform.
     async fn release(
         &self,
         proposer: &Proposer,

@@ -42,7 +42,7 @@ impl wire::sign_in_server::SignIn for SignInService {
             .guard
             .authorize(&request, Action::GetSignInNonce)
             .await?;
-        // Each nonce allows further sign-in attempts, so nonces are rate-limited too.
+        // Each nonce enables more sign-in attempts, so nonce requests are also rate-limited.
         self.guard.rate_limit_report(&caller)?;
         let (provider, metadata) = self.verifier.provider().await?;
         let SignInSettings {

@@ -1,7 +1,7 @@
 //! SPIRE's `SVID` service.
 //!
-//! An agent's request refers to entries, which determine the SPIFFE ID, TTL and DNS names. Only the key is taken from a
-//! CSR. An administrator's mint is the one exception, and is audited as such.
+//! An agent's request refers to entries, which determine the SPIFFE ID, TTL and DNS names. Only the public key is taken
+//! from the CSR. The only exception is minting by an administrator, which is audited as such.
 
 use std::time::Duration;
 
@@ -190,7 +190,7 @@ impl wire::svid_server::Svid for SvidService {
 }
 
 impl SvidService {
-    /// Checks that `id` is a workload identity in our trust domain, any of which an administrator may mint.
+    /// Checks that `id` is a workload identity in our trust domain. Administrators may mint any such identity.
     fn mintable(&self, id: SpiffeId) -> Result<SpiffeId, ApiError> {
         self.guard.consensus.read(|state| {
             let domain = state

@@ -1,7 +1,7 @@
 //! SPIRE's `TrustDomain` service: federation relationships and their bundle endpoints.
 //!
-//! A batch returns one result per item, in order. Deleting a relationship also deletes its bundle. Fetching is in
-//! `mintmark_federation`, and bundles without an endpoint are managed through `bundle`.
+//! Batch calls return one result per item, in order. Deleting a relationship also deletes its bundle. Bundle fetching
+//! is implemented in `mintmark_federation`, and bundles without an endpoint are managed through `bundle`.
 
 use mintmark_access::{Action, Permit};
 use mintmark_federation::refresh::BundleRefresher;
@@ -148,7 +148,8 @@ impl wire::trust_domain_server::TrustDomain for TrustDomainService {
             .await?;
         self.guard.rate_limit_report(&caller)?;
         let domain = parse_foreign_domain(&self.guard, &request.get_ref().trust_domain)?;
-        // The relationship may have just been created through another server, and not be applied here yet.
+        // The relationship may have just been created through another server, and the change may not have been applied
+        // locally yet.
         let read = self.guard.consensus.read_index().await;
         read.map_err(|_| ApiError::StaleState)?;
         let refreshed = self.bundle_refresher.refresh(&domain).await;

@@ -9,10 +9,10 @@ use tonic::Status;
 
 use crate::request::RequestGuard;
 
-/// Treats every visitor of an approval page as an unauthenticated caller.
+/// Treats every visitor to an approval page as an unauthenticated caller.
 pub struct GuardedApprovals {
     pub guard: RequestGuard,
-    /// Triggered after each approval, which may have completed a change of authorities.
+    /// Triggered after each approval, since the approval may have completed an authority change.
     pub rotation: AuthorityRotation,
 }
 

@@ -218,7 +218,8 @@ fn start_integrations(server: &Components, config: &Config, tasks: &Tasks) {
     }
 }
 
-/// Starts the jobs that keep this server a working member. The returned channel reports a wrong KEK.
+/// Starts the jobs that maintain this server's cluster membership. The returned channel receives an error if the KEK is
+/// incorrect.
 fn start_cluster_jobs(
     server: &Components,
     config: &Arc<Config>,

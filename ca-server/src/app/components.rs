@@ -1,7 +1,7 @@
-//! Constructs a server's components and gives each service its handles. Production and tests share this code.
+//! Constructs a server's components and wires them into the services. This code is shared between production and tests.
 //!
-//! Only start-up code sees [`Components`], and drops it before the server is returned. Services and jobs keep the
-//! handles that they use (decision 0117).
+//! [`Components`] is only used during startup and is dropped before the server is returned. Services and jobs keep only
+//! the handles that they need (decision 0117).
 
 use std::sync::Arc;
 
@@ -91,7 +91,7 @@ pub struct ServiceSettings<'a> {
     pub bundle_endpoint: Option<BundleEndpoint>,
 }
 
-/// The components of a server that is starting. Not `Clone`, so that no task can keep them all.
+/// A server's components during startup. Deliberately not `Clone`, so that no task can hold on to all of them.
 pub struct Components {
     pub host: Host,
     pub consensus: Consensus,

@@ -1,7 +1,8 @@
-//! Creates a cluster: its keys and its first commands. The rotation job creates the first authorities.
+//! Creates a cluster by generating its keys and proposing its initial commands. The first authorities are created by
+//! the rotation job.
 //!
-//! Keys are sealed before they are proposed. An interrupted attempt starts over, which is safe because no other party
-//! knows the cluster until its first command commits.
+//! Keys are sealed before they are proposed. An interrupted attempt starts over, which is safe because the cluster is
+//! not visible to any other party until its first command commits.
 
 use mintmark_consensus::Consensus;
 use mintmark_identity::validity::TtlPolicy;
@@ -22,7 +23,7 @@ const EPOCH: u64 = 1;
 /// The identity and addresses of the founding server.
 #[derive(Debug, Clone)]
 pub struct FirstServer {
-    /// Distinguishes its stores from those of a server whose disk was wiped.
+    /// Distinguishes this server's stores from those of a server whose disk was wiped.
     pub incarnation: [u8; 16],
     pub peer_address: String,
     pub api_address: String,
@@ -97,7 +98,7 @@ impl NewCluster {
         })
     }
 
-    /// Proposes the commands that initialize the cluster and raise it to the newest format.
+    /// Proposes the commands that initialize the cluster and upgrade it to the newest format.
     ///
     /// # Errors
     /// Fails if a command is not committed or is rejected.

@@ -1,6 +1,6 @@
 //! Startup and runtime failures of a server.
 //!
-//! Each has a stable error code and a sysexits exit code, and leaves the data unchanged.
+//! Each error has a stable error code and a sysexits exit code. None of them modifies the data.
 
 use std::error::Error as StdError;
 use std::io;
@@ -55,7 +55,7 @@ pub enum StartError {
         /// The server that the data directory belongs to.
         owner: String,
     },
-    /// A file of this server's own cannot be read or written.
+    /// One of this server's own files cannot be read or written.
     #[error("{}: cannot use {}: {problem}", code::VAULT_UNUSABLE, path.display())]
     File { path: PathBuf, problem: String },
     #[error("{}: cannot listen on {address}", code::CANNOT_LISTEN)]
@@ -97,7 +97,8 @@ impl From<mintmark_identity::tls::TlsConfigError> for StartError {
     }
 }
 
-/// Returns `code`, unless the disk is full. The data is then intact, and must not be reported as damaged or foreign.
+/// Returns `code`, unless the disk is full. In that case the data is intact, and must not be reported as corrupt or as
+/// belonging to another server.
 fn code_unless_full(code: Code, error: &(dyn StdError + 'static)) -> Code {
     match is_disk_full(error) {
         true => code::STORE_FAILED,
@@ -175,12 +176,13 @@ impl StartError {
     /// Returns the process exit code, as documented in `docs/errors.md`.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
-        // A full disk has an error code of its own, but scripts expect the exit code of the step that failed.
+        // A full disk has its own error code, but scripts expect the exit code of the step that failed.
         exit_code(match (self, self.code()) {
             (Self::Directory { .. } | Self::Consensus(OpenError::FolderUnusable { .. }), _) => {
                 code::DIRECTORY
             }
-            // A service manager retries after this exit code, but not after that of an unusable vault.
+            // Service managers restart the server after this exit code, but not after the exit code for an unusable
+            // vault.
             (Self::Vault(OpenVaultError::Kek(KekError::Service { source, .. })), _)
                 if source.kind == ErrorKind::Unavailable =>
             {
@@ -213,7 +215,7 @@ pub enum RunError {
     Start(#[from] StartError),
     #[error("{}: this server can no longer participate in the cluster", fault_code(.0))]
     Consensus(#[source] RaftFault),
-    /// A KEK was provided after startup, but it is the wrong one.
+    /// An incorrect KEK was provided after startup.
     #[error("{}: cannot open the vault", code::WRONG_KEK)]
     Kek(#[source] KekError),
     #[error("{}: task {name} failed: {message}", code::TASK_FAILED)]

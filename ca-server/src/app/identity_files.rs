@@ -30,7 +30,7 @@ const PEER_KEY_FILE: &str = "peer.key";
 const VAULT_FILE: &str = "vault.key";
 const RAFT_FOLDER: &str = "raft";
 
-/// Cluster and node id of this server. Written when it has created a cluster or was admitted to one.
+/// This server's cluster and node IDs. Written when the server creates or is admitted to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterMembership {
@@ -43,7 +43,7 @@ pub struct ClusterMembership {
     pub peer_certificate: String,
     /// Whether this server created the cluster, and so may have to finish initializing it.
     pub founder: bool,
-    /// The certificate of the other trust-domain key that is trusted during a replacement, base64 of DER.
+    /// Base64-encoded DER certificate of the other trust-domain key, which is also trusted during a key replacement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_keys: Vec<String>,
 }
@@ -80,7 +80,8 @@ impl ClusterMembership {
         Some((key, own))
     }
 
-    /// The certificate that it presents to other servers, and the keys by which it verifies theirs.
+    /// Returns the certificate that this server presents to its peers, and the keys it uses to verify their
+    /// certificates.
     #[must_use]
     pub fn peer_credentials(&self) -> Option<PeerCredentials> {
         let (key, certificate) = self.key_and_peer_certificates()?;
@@ -98,7 +99,7 @@ impl ClusterMembership {
 struct IdentityFile {
     format: u32,
     trust_domain: String,
-    /// 16 random bytes in hex, generated once so that a repeated admission is recognized.
+    /// 16 random bytes, hex-encoded. Generated once so that a repeated admission request can be recognized.
     incarnation: String,
     membership: Option<ClusterMembership>,
     /// CRC-32C of this file without this field, in hex. A corrupted certificate would otherwise go unnoticed and lock
@@ -118,7 +119,7 @@ impl IdentityFile {
     }
 }
 
-/// Whether the server of this data directory is, or was, a member of a cluster.
+/// Whether the server that owns this data directory is or was a cluster member.
 #[must_use]
 pub fn was_admitted(disk: &dyn Disk, data_dir: &Path) -> bool {
     let file = data_dir.join(IDENTITY_FILE);
@@ -135,8 +136,7 @@ pub fn vault_file(keys_dir: &Path) -> PathBuf {
     keys_dir.join(VAULT_FILE)
 }
 
-/// Deletes a removed server's data and its now useless keys, but keeps the key-encryption key. Safe to repeat if
-/// interrupted.
+/// Deletes a removed server's data and obsolete keys, but keeps the key-encryption key. Safe to retry if interrupted.
 ///
 /// # Errors
 /// Fails if a file cannot be deleted.
@@ -241,7 +241,7 @@ impl IdentityFiles {
         Ok(place)
     }
 
-    /// Cluster and node id, once this server is a member.
+    /// The cluster and node IDs, if this server has become a member.
     #[must_use]
     pub fn membership(&self) -> Option<&ClusterMembership> {
         self.identity.membership.as_ref()
@@ -256,7 +256,7 @@ impl IdentityFiles {
         self.write_identity()
     }
 
-    /// Saves the certificate that this server presents, and the keys that it verifies others with.
+    /// Saves the certificate that this server presents and the keys it uses to verify its peers.
     ///
     /// # Errors
     /// Fails if the file cannot be written, in which case nothing changes.
@@ -309,11 +309,11 @@ impl IdentityFiles {
         self.raft_folder_of(self.membership().map_or(0, |member| member.node_id))
     }
 
-    /// Returns the log directory for `node_id`. Each epoch has its own, so that a new one can start beside the previous
-    /// one.
+    /// Returns the log directory for `node_id`. Each epoch has its own directory, so that a new epoch can start
+    /// alongside the previous epoch's data.
     #[must_use]
     pub fn raft_folder_of(&self, node_id: u64) -> PathBuf {
-        // Ids carry the number of epochs before theirs in their upper half.
+        // The upper half of a node ID holds the number of preceding epochs.
         match node_id >> 32 {
             0 => self.data_dir.join(RAFT_FOLDER),
             before => self
@@ -336,7 +336,7 @@ impl IdentityFiles {
     /// anything there.
     ///
     /// # Errors
-    /// Fails if it holds another server's keys, or none although this server is a member.
+    /// Fails if the directory contains another server's keys, or if it has no keys even though this server is a member.
     pub fn check_keys(&self) -> Result<(), StartError> {
         let Some(member) = self.membership() else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Small reconciliation jobs: unsealing, the server's own record, and readiness. Each periodically compares the
-//! actual state with the desired one.
+//! Small reconciliation jobs for unsealing, the server's own record, and readiness. Each job periodically compares the
+//! actual state with the desired state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub async fn unseal_when_kek_appears(
                 rotation.run_now();
                 return;
             }
-            // A partly written file must not stop the server, but a wrong key does.
+            // An incorrect key is fatal, but a partially written file is not.
             Err(error @ KekError::WrongKey { .. }) => {
                 // The receiver is dropped only during shutdown.
                 let _ = fatal_errors.send(error).await;
@@ -71,7 +71,7 @@ pub async fn unseal_when_kek_appears(
     }
 }
 
-/// The record of this server in the cluster's list of servers.
+/// This server's record in the cluster's server list.
 #[derive(Debug, Clone)]
 pub struct OwnServerRecord {
     pub name: String,
@@ -91,7 +91,7 @@ impl OwnServerRecord {
     }
 }
 
-/// Brings this server's record up to date: its addresses may have changed since it was admitted.
+/// Updates this server's record, since its addresses may have changed after it was admitted.
 pub async fn update_server_record(
     consensus: Consensus,
     record: OwnServerRecord,
@@ -119,7 +119,8 @@ pub async fn update_server_record(
     }
 }
 
-/// Logs once where the configuration file differs from the cluster's settings, which the file does not change.
+/// Logs any differences between the configuration file and the cluster's settings, once. The file does not override
+/// those settings.
 pub async fn log_config_drift(consensus: Consensus, config: Arc<Config>, stop: CancellationToken) {
     let mut schedule = schedule(stop, CHECK_INTERVAL);
     while schedule.next().await {
@@ -145,8 +146,8 @@ pub async fn log_config_drift(consensus: Consensus, config: Arc<Config>, stop: C
     }
 }
 
-/// Records the prefix of the SVIDs with which this server attests nodes, so that the privilege model knows that they
-/// lead to agents. Ends once the state has it.
+/// Records the prefix of the SVIDs that this server accepts for node attestation, so that the privilege model treats
+/// them as granting agent identities. Returns once the prefix is in the state.
 pub async fn record_svid_prefix(
     consensus: Consensus,
     configured: Option<String>,
@@ -157,7 +158,7 @@ pub async fn record_svid_prefix(
     let node_id = consensus.node_id();
     let is_recorded = |state: &State| state.recorded_svid_prefix(node_id) == prefix;
     let mut schedule = schedule(stop, CHECK_INTERVAL);
-    // A stale state can only keep an earlier prefix guarded until the next start.
+    // At worst, a stale state causes a previous prefix to remain guarded until the next start.
     while !consensus.read(is_recorded) && schedule.next().await {
         if consensus.read(State::format_version) >= FORMAT_GUARDS {
             let prefix = prefix.clone();
@@ -167,7 +168,7 @@ pub async fn record_svid_prefix(
     }
 }
 
-/// Proposes one of this server's own commands. A failure is only logged, because the calling job retries.
+/// Proposes a command on this server's own behalf. Failures are only logged, because the calling job retries.
 pub(super) async fn propose_as_server(
     consensus: &Consensus,
     body: command::Body,
@@ -185,7 +186,7 @@ pub(super) async fn propose_as_server(
     }
 }
 
-/// The last known quorum age, and when it was observed. Kept here because consensus forgets the age at every election.
+/// The last known quorum age and when it was observed. Stored here because consensus resets the age on every election.
 #[derive(Debug, Default)]
 struct QuorumContact(Option<(BootInstant, Duration)>);
 
@@ -229,8 +230,8 @@ pub async fn watch_quorum(
     }
 }
 
-/// Marks the server as not ready until an authority of each kind is first active. Later gaps do not affect readiness,
-/// since all servers share the same authorities.
+/// Marks the server as not ready until an authority of each kind has become active for the first time. Later gaps do
+/// not affect readiness, since all servers share the same authorities.
 pub async fn watch_authorities(
     consensus: Consensus,
     clock: Arc<dyn Clock>,
@@ -253,7 +254,8 @@ pub async fn watch_authorities(
     }
 }
 
-/// Marks the server as not ready while its clock is skewed, or the cluster's time was pushed ahead by another clock.
+/// Marks the server as not ready while its clock is skewed, or while the cluster's time is ahead because of another
+/// server's clock.
 pub async fn watch_clock(
     consensus: Consensus,
     clock: Arc<dyn Clock>,

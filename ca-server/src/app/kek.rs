@@ -12,7 +12,7 @@ use super::error::StartError;
 use super::identity_files::vault_file;
 use crate::config::{Config, load};
 
-/// Opens or creates the vault of a starting server, which may leave it sealed.
+/// Opens or creates the vault during server startup. The vault may remain sealed.
 pub(super) async fn open_vault(host: &Host, config: &Config) -> Result<Vault, StartError> {
     let (file, settings) = (vault_file(&config.keys_dir), config.kek_settings(host)?);
     Ok(Vault::open(host, &file, settings).await?)
@@ -21,14 +21,14 @@ pub(super) async fn open_vault(host: &Host, config: &Config) -> Result<Vault, St
 /// Opens or creates the vault of a stopped server, and calls its key services if it has any.
 ///
 /// # Errors
-/// If the vault is unusable, or no key service unwraps its KEK.
+/// Fails if the vault is unusable or no key service can unwrap its KEK.
 pub async fn open_vault_offline(host: &Host, config: &Config) -> Result<Vault, StartError> {
     let vault = open_vault(host, config).await?;
     vault.unseal_with_services().await?;
     Ok(vault)
 }
 
-/// Runs the [`KekKeeper`]. A migration uses the configuration file as it is at that time.
+/// Runs the [`KekKeeper`]. Each migration rereads the configuration file.
 pub(super) async fn keep_kek(
     host: Host,
     keeper: KekKeeper,

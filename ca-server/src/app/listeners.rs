@@ -1,7 +1,7 @@
 //! The server's listeners.
 //!
-//! All are bound before anything is created or changed, so a port conflict leaves the data untouched. The admin socket
-//! is restricted to the server's user.
+//! All listeners are bound before anything is created or modified, so a port conflict leaves the data untouched. The
+//! admin socket is restricted to the server's user.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,12 +32,13 @@ use crate::metrics::Metrics;
 
 /// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);
-/// Interval of the server's own pings. They only reclaim the connections of agents that have vanished: agents detect a dead
-/// server with their own. Pings are all that an idle fleet costs.
+/// Interval between server keep-alive pings. These only clean up connections from vanished agents, since agents send
+/// their own pings to detect a dead server. Pings are the only cost of an idle fleet.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 /// Maximum concurrent calls per agent connection.
 const STREAMS_MAX: u32 = 256;
-/// Flow-control window: a full batch takes a few round trips, without reserving 1 MiB for each of thousands of agents.
+/// Flow-control window size. Large enough to transfer a full batch in a few round trips, without reserving 1 MiB for
+/// each of thousands of agents.
 const HTTP2_WINDOW_BYTES: u32 = 256 * 1024;
 /// Request bytes in flight per connection: several maximum-size requests.
 const REQUEST_BYTES_MAX: usize = 8 * API_REQUEST_BYTES_MAX;
@@ -245,7 +246,7 @@ impl ClientListeners {
     }
 }
 
-/// The configured connection limits, as far as the open-file limit allows.
+/// Returns the configured connection limits, capped by the open-file limit.
 fn connection_limits(configured: &ListenerLimits) -> ConnectionLimits {
     let open_files = open_files_max();
     let room = match open_files {

@@ -1,7 +1,7 @@
 //! Renews this server's own SVID.
 //!
-//! It is issued through the log like any other SVID, and renewed at a randomized time or as soon as another authority
-//! becomes active. While renewal fails, the server keeps presenting the old SVID.
+//! The SVID is issued through the log like any other, and is renewed at a randomized time or as soon as a different
+//! authority becomes active. If renewal fails, the server keeps presenting the old SVID.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -32,8 +32,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// the previous one soon after.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), CHECK_INTERVAL);
 
-/// The trust domain's current bundle, used for TLS handshakes. A handshake grants no access: a caller with an SVID from
-/// a revoked authority must get far enough to be told why it is rejected. `request::caller` authenticates.
+/// The trust domain's current bundle, used for TLS handshakes. A handshake grants no access, and authentication happens
+/// later in `request::caller`. This lets a caller with an SVID from a revoked authority connect and receive the reason
+/// for its rejection.
 #[derive(Debug)]
 pub struct CurrentBundle {
     consensus: Consensus,
@@ -68,13 +69,13 @@ impl BundleSource for CurrentBundle {
     }
 }
 
-/// Where the SVID is stored, and the DNS names that it needs for clients that verify a host name.
+/// Where the SVID is stored, and the DNS names it must include for clients that perform hostname verification.
 pub struct OwnSvidTarget {
     pub own_svid: OwnSvid,
     pub dns_names: Vec<String>,
 }
 
-/// Keeps the SVID renewed until shutdown, and completes `pending_condition` with the first one.
+/// Renews the SVID until shutdown, and completes `pending_condition` once the first SVID is issued.
 pub async fn keep_own_svid_fresh(
     host: Host,
     consensus: Consensus,
@@ -91,7 +92,7 @@ pub async fn keep_own_svid_fresh(
     let mut schedule = PeriodicSchedule::new(CHECK_INTERVAL, LoopWaker::new(), stop);
     while schedule.next().await {
         let now = host.clock.now();
-        // Clients that know only the active authority, or its root, must also be able to reach this server, and a
+        // Clients that trust only the active authority or its root must also be able to connect to this server, and a
         // tainted authority will soon be distrusted.
         let is_current = consensus.read(|state| {
             let signing = state.active_authority(AuthorityKind::X509);

@@ -1,7 +1,7 @@
 //! Keeps this server's peer certificate and trusted trust-domain keys in sync with the replicated state.
 //!
-//! Both are saved to disk before they are confirmed to the state, so a server that restarts during a key replacement
-//! can still reach its peers. A possibly stale state changes nothing.
+//! Both are saved to disk before the server confirms them in the replicated state, so a server that restarts during a
+//! key replacement can still reach its peers. No changes are made while the local state may be stale.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -35,8 +35,8 @@ impl PeerCredentials {
     }
 }
 
-/// Returns the phase of a key replacement that this server has yet to confirm: true once certificates from the next key
-/// are presented.
+/// Returns the key replacement phase that this server has not yet confirmed. The value is true once servers have
+/// switched to certificates signed by the next key.
 fn unconfirmed(state: &State, node_id: NodeId) -> Option<bool> {
     let mut waited_for = state.servers_pending_key_change();
     let is_own = waited_for.any(|server| server.node_id == node_id);

@@ -1,8 +1,8 @@
 //! Mutual TLS authentication between servers.
 //!
-//! A peer presents a certificate that names its node ID, signed by the trust-domain key. It is accepted only if the
-//! replicated server list has that node with the same key. An unlisted node is accepted only if its ID is newer than
-//! the list, so removed servers stay out.
+//! A peer presents a certificate that contains its node ID and is signed by the trust-domain key. The peer is accepted
+//! only if it appears in the replicated server list with the same key. An unlisted node is accepted only if its ID is
+//! newer than the list, so removed servers cannot reconnect.
 
 mod known_chains;
 
@@ -26,12 +26,12 @@ use rustls_pki_types::CertificateDer;
 
 use self::known_chains::VerifiedChainCache;
 
-/// A peer certificate and the certificates of trust-domain keys, DER.
+/// A peer certificate and the trust-domain key certificates, in DER.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerCredentials {
     /// This server's peer certificate.
     pub certificate: Vec<u8>,
-    /// The current key first, followed by the other one during a replacement.
+    /// The current key's certificate, followed by the other key's certificate during a key replacement.
     pub trust_domain_certificates: Vec<Vec<u8>>,
 }
 
@@ -52,7 +52,7 @@ struct Inner {
     refusing: Arc<ClientConfig>,
 }
 
-/// Empty credentials and trust, used before the server has joined a cluster.
+/// Empty credentials and trust anchors, used before the server has joined a cluster.
 #[derive(Debug)]
 struct NoIdentity;
 
@@ -96,7 +96,7 @@ impl PeerTls {
         })))
     }
 
-    /// Presents this certificate from now on, and trusts peers certified by these keys.
+    /// Sets the certificate to present from now on, and the keys used to verify peer certificates.
     ///
     /// # Errors
     /// Fails if the certificate is invalid.
@@ -121,7 +121,7 @@ impl PeerTls {
     /// Replaces the certificates and keeps the private key.
     ///
     /// # Errors
-    /// Fails like [`Self::set_credentials`], or if no credentials have been set.
+    /// Fails in the same cases as [`Self::set_credentials`], or if no credentials have been set.
     pub fn update_certificates(&self, peer_credentials: PeerCredentials) -> Result<(), String> {
         let private_key = self.own().private_key.clone();
         self.set_credentials(

@@ -2,8 +2,8 @@
 //!
 //! - Only the first pod creates a cluster, and only if no server has recorded that one exists. A server that lost its
 //!   volume therefore rejoins the others.
-//! - A removed server deletes its data, with which it would be rejected forever. A server that a restored cluster
-//!   rejects keeps its data.
+//! - A removed server deletes its data, because it could never rejoin with it. A server that is rejected by a restored
+//!   cluster keeps its data.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::cluster::removal::wait_until_server_removed;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
 
-/// How long a new server waits for the first one. Volumes can take minutes.
+/// How long a new server waits for the first server to start. Provisioning volumes can take several minutes.
 const FIND_CLUSTER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Polling interval for finding the cluster.
 const FIND_PAUSE: Duration = Duration::from_secs(1);
@@ -50,7 +50,8 @@ struct ClusterData {
     trust_domain_key: String,
 }
 
-/// Returns how this server joins the running servers, or `None` if it is the first or not in a StatefulSet.
+/// Determines how this server joins the running servers. Returns `None` if it is the first server or is not part of a
+/// StatefulSet.
 ///
 /// # Errors
 /// Fails if Kubernetes cannot be queried, or the first server does not create the cluster in time.
@@ -144,8 +145,8 @@ impl ServerPod {
         })
     }
 
-    /// If the StatefulSet was scaled down past this pod, keeps running until the leader has removed it, which may need
-    /// its vote. Returns true if it has left.
+    /// If this pod is being removed by a StatefulSet scale-down, keeps the server running until the leader has removed
+    /// it, since its vote may be needed. Returns true if it has left the cluster.
     pub async fn leave_if_surplus(&self, consensus: &Consensus) -> bool {
         let set = &self.servers.stateful_set;
         let Some(number) = pod_ordinal(set, &self.name) else {
@@ -201,7 +202,7 @@ impl ServerPod {
 
     /// Returns the epochs of the servers that respond at these addresses.
     async fn fetch_epochs(&self, addresses: &[String]) -> Vec<u64> {
-        // The cluster's key may differ from the one that this server knows.
+        // The cluster's key may differ from the key known to this server.
         let Ok(Some(pin)) = read_cluster_key(&self.api, &self.servers).await else {
             return Vec::new();
         };
@@ -237,7 +238,7 @@ impl ServerPod {
     }
 }
 
-/// Whether there are others, and all of them are in this epoch.
+/// Returns true if there is at least one other server and all other servers are in this epoch.
 fn is_one_epoch(own: u64, others: &[u64]) -> bool {
     !others.is_empty() && others.iter().all(|other| *other == own)
 }

@@ -1,7 +1,7 @@
 //! Startup: opens directories, sockets, keys and the replicated log.
 //!
-//! Fallible steps run before any change that other servers can see. An interrupted first start or admission is
-//! completed by the next start.
+//! Fallible steps run before any change that is visible to other servers. If the first start or admission is
+//! interrupted, it is completed on the next start.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -125,8 +125,8 @@ impl ServerStartup {
         Ok(())
     }
 
-    /// Requests admission, retrying while the member is unreachable: a new cluster has no SVID to serve with yet.
-    /// Retries are idempotent, because the token admits one key.
+    /// Requests admission, retrying while the member is unreachable, since a new cluster may not have a server SVID
+    /// yet. Retries are idempotent because the token admits only one key.
     async fn admitted(
         &self,
         target: &JoinTarget,
@@ -149,7 +149,7 @@ impl ServerStartup {
         }
     }
 
-    /// Opens the log, and creates the cluster if there is none.
+    /// Opens the log, and creates the cluster if it does not exist.
     pub(super) async fn open_consensus(
         &mut self,
         record: &OwnServerRecord,
@@ -216,7 +216,7 @@ impl ServerStartup {
             if complete.is_some_and(|(key, own)| !key.is_empty() && !own.is_empty()) {
                 return Ok(());
             }
-            // A previous start was interrupted. The log shows how far it got.
+            // A previous start was interrupted. Check the log to see which steps were completed.
             let interrupted =
                 |_| StartError::Init("initialization of the Raft log has stalled".to_owned());
             consensus.read_index().await.map_err(interrupted)?;

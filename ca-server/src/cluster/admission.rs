@@ -1,8 +1,8 @@
 //! Admits new servers to the cluster.
 //!
-//! Rate limits are checked first, then proof of possession of the peer key. A single command consumes the token for
-//! that key, and the peer certificate names the ID that the log assigned. If the response is lost, the same key can
-//! repeat the request.
+//! Rate limits are checked first, followed by proof of possession of the peer key. A single command consumes the token
+//! for that key, and the peer certificate contains the node ID assigned through the log. If the response is lost, the
+//! request can be retried with the same key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::request::error::ApiError;
 /// Maximum and default TTL of a server token.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);
-/// How long a request for a token waits for the trust-domain key to be rotated.
+/// How long a token request waits for a trust-domain key rotation to complete.
 const KEY_ROTATION_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Length of a store's incarnation.
 const INCARNATION_LENGTH: usize = 16;
@@ -63,7 +63,7 @@ pub async fn create_server_token(
         ttl_seconds,
         non_voter,
     });
-    // Checked first, so that a refusal does not consume an approval.
+    // Check this first, so that a rejected request does not consume an approval.
     let (alias, _) = settled_server_identity(guard).await?;
     let proposer = guard.authorize_once(proposer, asked_for).await?;
     let token = draw_token(&*guard.host.entropy);
@@ -72,7 +72,7 @@ pub async fn create_server_token(
     let record = JoinToken {
         token_sha256: sha256(token.as_bytes()),
         expires_at_ms,
-        // The servers' own ID marks a token for servers: no agent can use it.
+        // Using the servers' SPIFFE ID as the alias marks this as a server token, which agents cannot use.
         alias_spiffe_id: alias.to_string(),
         created_at_ms: now.unix_millis(),
         non_voter,
@@ -95,8 +95,9 @@ pub async fn create_server_token(
     })
 }
 
-/// Returns the servers' SPIFFE ID and the pin, after a pending rotation of the trust-domain key. The old pin would stop
-/// working within seconds, and until then a compromised server could use its key to collect the token.
+/// Returns the servers' SPIFFE ID and the pin, after waiting for any pending trust-domain key rotation. The old pin
+/// would stop working within seconds, and in the meantime a compromised server could use the old key to intercept the
+/// token.
 async fn settled_server_identity(guard: &RequestGuard) -> Result<(SpiffeId, Vec<u8>), ApiError> {
     let mut position = guard.consensus.watch_position();
     let settled = async {
@@ -197,7 +198,7 @@ pub async fn admit_server(
     let (token, is_pod_token) = (request.token.clone(), request.is_pod_token);
     let candidate = JoinCandidate::check(request)?;
     let own = guard.consensus.node_id();
-    // Fails before anything changes: a server that cannot hand out the keys must not use up the token.
+    // Check this before making any changes, so that the token is not consumed by a server that cannot provide the keys.
     keys.check().map_err(|error| match error {
         KeyringError::NotInitialized => ApiError::NotReady("the cluster is not initialized"),
         error => error.into(),
@@ -208,7 +209,7 @@ pub async fn admit_server(
             let admit = AdmitServer {
                 server: Some(candidate.server.clone()),
                 join_token_sha256: sha256(token.as_bytes()),
-                // The data key follows in a second command, when the state has admitted the server.
+                // The data key is sent in a second command, after the server has been admitted.
                 ..AdmitServer::default()
             };
             let admit = command::Body::AdmitServer(admit);
@@ -218,7 +219,7 @@ pub async fn admit_server(
         }
     };
     let node_id = admitted.result.node_id;
-    // The keys may have been replaced in the meantime. From here on, the next replacement waits for this server.
+    // The keys may have been replaced in the meantime. Any subsequent replacement will wait for this server.
     let credentials = keys
         .credentials_for(node_id, &candidate.peer_key)
         .map_err(|error| match error {
@@ -252,7 +253,7 @@ pub async fn admit_server(
     })
 }
 
-/// Admits a pod of the servers' StatefulSet, which this server verifies on the cluster's behalf.
+/// Admits a pod from the servers' StatefulSet. This server verifies the pod on behalf of the cluster.
 async fn admit_pod(
     guard: &RequestGuard,
     own_id: u64,
@@ -294,8 +295,8 @@ async fn admit_pod(
     guard.propose(proposer, admit, None).await
 }
 
-/// Rejects the request while a server of the same name is reachable. Kubernetes never runs two pods with one name, so
-/// the token would be in the wrong hands.
+/// Rejects the request if a server with the same name is reachable. Kubernetes never runs two pods with the same name,
+/// so the token must have been compromised.
 async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<(), ApiError> {
     let consensus = &guard.consensus;
     let named: BTreeSet<u64> = consensus.read(|state| {
@@ -304,7 +305,8 @@ async fn check_place_is_free(guard: &RequestGuard, server: &Server) -> Result<()
         });
         others.map(|known| known.node_id).collect()
     });
-    // Probe them now, since a server that just started has no reachability data. It never counts itself as unreachable.
+    // Probe these servers now, since a server that has just started has no reachability data. A server never considers
+    // itself unreachable.
     let silent = consensus.unreachable_among(&named).await;
     let reachable = consensus.reachable_members();
     let mut named = named.iter();

@@ -1,7 +1,7 @@
-//! Proves that the cluster commits, by committing a command that changes nothing (decision 0109).
+//! Verifies that the cluster can commit by committing a no-op command (decision 0109).
 //!
-//! The command is an empty batch of acknowledgements: every release accepts it from a server, and it appends no audit
-//! event. Concurrent and frequent requests share one probe, so callers cannot use it to load the log.
+//! The command is an empty batch of acknowledgements, which every release accepts from a server and which produces no
+//! audit event. Concurrent or frequent requests share a single probe, so callers cannot use probes to flood the log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::health::micros;
 /// How long a result is reused.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the probes of one server. Clones share the last result.
+/// Runs a server's commit probes. Clones share the last result.
 #[derive(Debug, Clone)]
 pub struct CommitProber {
     consensus: Consensus,
@@ -36,9 +36,9 @@ impl CommitProber {
         }
     }
 
-    /// Returns the result of a probe that ended less than a second ago.
+    /// Returns a probe result that is less than a second old.
     pub async fn probe(&self) -> CommitProbe {
-        // Without a quorum, the command would only wait in the log and make the operator wait too.
+        // Without a quorum, the command would just sit in the log and keep the operator waiting.
         if let Some(obstacle) = known_obstacle(&self.consensus) {
             return failed(obstacle);
         }
@@ -48,7 +48,7 @@ impl CommitProber {
         {
             return result.clone();
         }
-        // In a task of its own, so that a caller who disconnects does not get around the limit.
+        // Run the probe in a separate task, so that a caller cannot bypass the limit by disconnecting.
         let (sender, receiver) = oneshot::channel();
         let (consensus, stop) = (self.consensus.clone(), self.tasks.cancellation_token());
         self.tasks.spawn_isolated("commit probe", async move {

@@ -1,8 +1,8 @@
-//! Raises the cluster format (`mintmark_state::format`) once every server has been upgraded.
+//! Upgrades the cluster format (`mintmark_state::format`) once every server is running a newer release.
 //!
-//! The format only rises to a version that every server has recently reported as supported
-//! (`mintmark_consensus::formats`). This happens automatically one day after the last upgrade, which leaves time to
-//! roll back, or earlier on an operator's request.
+//! The format is only upgraded to a version that every server has recently reported as supported
+//! (`mintmark_consensus::formats`). This happens automatically one day after the last server upgrade, which leaves time
+//! to roll back, or earlier at an operator's request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +65,7 @@ pub fn common_format_version(consensus: &Consensus) -> Option<u32> {
     consensus.common_format_version(consensus.read(servers))
 }
 
-/// Returns the newest supported format of each server that has reported one recently.
+/// Returns the newest format supported by each server, omitting servers that have not reported recently.
 #[must_use]
 pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
     let servers = |state: &State| -> Vec<u64> { state.servers().map(|one| one.node_id).collect() };
@@ -77,7 +77,7 @@ pub fn format_of_each_server(consensus: &Consensus) -> BTreeMap<u64, u32> {
 /// Raises the format immediately.
 ///
 /// # Errors
-/// If a server is unreachable or has not been upgraded.
+/// Fails if a server is unreachable or has not been upgraded.
 pub async fn upgrade_format_now(guard: &RequestGuard, proposer: Proposer) -> Result<u32, ApiError> {
     let now = guard.consensus.read(State::format_version);
     let refused = |detail: String| ApiError::Refused {

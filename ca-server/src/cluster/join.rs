@@ -36,8 +36,8 @@ use rustls_pki_types::CertificateDer;
 use thiserror::Error;
 use tonic::transport::Channel;
 
-/// Maximum difference between a statement's timestamp and the local clock. This is a joining server's only check of its
-/// clock.
+/// Maximum difference between a statement's timestamp and the local clock. This is the only clock check that a joining
+/// server performs.
 const STATEMENT_AGE_MAX: Duration = Duration::from_secs(300);
 /// Timeout of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -98,8 +98,8 @@ impl JoinError {
 /// Verifies the cluster's statement, then sends the join request.
 ///
 /// # Errors
-/// If either step fails. No local state is changed, and the join can be retried with the same key until the token
-/// expires.
+/// Returns an error if either step fails. No local state is changed, and the join can be retried with the same key
+/// until the token expires.
 pub async fn request_admission(
     host: &Host,
     target: &JoinTarget,
@@ -125,7 +125,7 @@ pub async fn request_admission(
     Ok(answer)
 }
 
-/// Checks that the offered membership is in the pinned cluster and for this server's key.
+/// Checks that the offered membership matches the pinned cluster and this server's key.
 fn check_place(
     target: &JoinTarget,
     cluster_id: &[u8],
@@ -188,7 +188,7 @@ struct VerifiedStatement {
 /// Fetches a server's epoch and bundle sequence from a statement signed by the pinned key.
 ///
 /// # Errors
-/// If the server does not respond, or its statement fails verification.
+/// Fails if the server does not respond or its statement cannot be verified.
 pub async fn fetch_epoch_and_bundle_sequence(
     host: &Host,
     target: &JoinTarget,

@@ -1,8 +1,8 @@
 //! Detects servers of this cluster that are running in a different epoch.
 //!
-//! A cluster that is restored, or recovered from a minority of its servers, starts a new epoch with one server
-//! (`restore`). If servers of the previous epoch come back, both parts issue the same identities and neither sees the
-//! other's revocations.
+//! When a cluster is restored, or recovered from a minority of its servers, it starts a new epoch with a single server
+//! (`restore`). If servers from the previous epoch come back online, both groups issue the same identities and neither
+//! sees the other's revocations.
 //!
 //! Only a fresh statement signed by the trust-domain key is accepted as evidence, so a third party cannot cause a false
 //! alarm. The job only reports the split; an operator must resolve it.
@@ -59,7 +59,8 @@ pub async fn watch_for_other_epochs(
         let asked = consensus.read(|state| EpochSearch::of(state, &answering));
         let Some(search) = asked else { continue };
         let found = search.run(&host).await;
-        // Require two consecutive sightings: a server that has just started learns of a new epoch slightly late.
+        // Require two consecutive observations, because a server that has just started may briefly be unaware of a new
+        // epoch.
         let (certain, new): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|one| suspected.contains(one));
         suspected = [&*certain, &new].concat();
@@ -97,7 +98,7 @@ fn warn_of_other_part(part: &OtherPart, own: u64) {
     }
 }
 
-/// The servers to probe, and the local epoch to compare with theirs.
+/// The servers to probe, and the local epoch to compare against.
 struct EpochSearch {
     epoch: u64,
     log_key: String,

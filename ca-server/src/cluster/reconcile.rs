@@ -1,8 +1,9 @@
 //! Reconciles the Raft membership with the servers in the replicated state.
 //!
-//! On the leader, this job adds missing servers, updates addresses, and promotes all but non-voters once they have
-//! caught up and hold the audit leaves (decision 0043). It removes leaving servers and then deletes their records
-//! (`removal`). It runs after every change and periodically, so a new leader completes interrupted work.
+//! On the leader, this job adds missing servers and updates addresses. It promotes servers, except designated
+//! non-voters, once they have caught up and have the audit leaves (decision 0043). It also removes leaving servers and
+//! then deletes their records (`removal`). The job runs periodically and after every change, so a new leader completes
+//! any interrupted work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,7 +51,7 @@ pub struct CurrentMembership {
     /// Members and their addresses.
     pub members: BTreeMap<u64, String>,
     pub voters: BTreeSet<u64>,
-    /// Whether this membership is applied, and so cannot be rolled back.
+    /// Whether this membership has been applied and can therefore no longer be rolled back.
     pub is_membership_applied: bool,
 }
 
@@ -73,7 +74,7 @@ pub fn next_step(
     let mut members = current_membership.members.keys();
     let stranger =
         members.find(|node| !wanted.contains_key(node) && !stuck_node_ids.contains(node));
-    // A state that lists no server is that of a new cluster, which must not remove its only member.
+    // An empty server list means that the cluster is new, and its only member must not be removed.
     if let Some(stranger) = stranger.filter(|_| !wanted.is_empty()) {
         return Some(MembershipStep::Remove(*stranger));
     }
@@ -119,13 +120,13 @@ pub fn start_reconciling_members(consensus: Consensus, tasks: &Tasks) {
             .wake_after_changes(changed, CHANGE_PAUSE, tasks.cancellation_token()),
     );
     tasks.spawn("membership", async move {
-        // Members that could not be promoted or removed in this round. A dead one must not hold up others, and one
-        // that leaves may have to wait for one that joins.
+        // Members that could not be promoted or removed in this round. A dead member must not block the others, and a
+        // removal may have to wait for another member to join.
         let mut stuck = BTreeSet::new();
         while schedule.next().await {
             match take_step(&consensus, &stuck).await {
                 Some(MembershipStep::Promote(node) | MembershipStep::Remove(node)) => {
-                    // It was stuck before, so every other one is too: all get another try.
+                    // If this member was already stuck, then all members are stuck, so retry them all.
                     if !stuck.insert(node) {
                         stuck.clear();
                     }

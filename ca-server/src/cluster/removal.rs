@@ -1,8 +1,9 @@
 //! Removes a server from the cluster.
 //!
-//! The server is marked as leaving in the state, then leaves the Raft group, and only then is its record deleted. Its
-//! vote may be needed until the membership has changed, especially in a cluster of two. Any leader can continue the
-//! process (`reconcile`), and the signer's rotation job replaces keys that the server may have kept.
+//! The server is first marked as leaving in the state, then leaves the Raft group, and only then has its record
+//! deleted. Its vote may be needed until the membership change completes, especially in a two-server cluster. Any
+//! leader can continue the process (`reconcile`), and the signer's rotation job replaces any keys that the server may
+//! have retained.
 //!
 //! Removal is rejected without a quorum. The command would otherwise wait in an isolated leader's log, and unexpectedly
 //! remove a healthy server once the quorum returns.
@@ -19,7 +20,7 @@ use mintmark_state::State;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
-/// How long a caller waits for the server to leave. With a quorum, that takes a moment.
+/// How long a caller waits for the server to leave. With a quorum, removal completes almost immediately.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes a server and waits briefly for it to leave. Returns false if it has not left yet. `compromised` marks its
@@ -78,8 +79,8 @@ pub fn remaining_voters(guard: &RequestGuard, node_id: u64) -> BTreeSet<u64> {
     })
 }
 
-/// Checks that majorities of both the current and the remaining voters are reachable. On return the leader has just
-/// confirmed its quorum, so the following command does not wait for one.
+/// Checks that a majority of both the current and the remaining voters is reachable. When this returns, the leader has
+/// just confirmed its quorum, so the next command will not be left waiting for a quorum.
 async fn check_quorum(guard: &RequestGuard, asked: &RemoveServerRequest) -> Result<(), ApiError> {
     let consensus = &guard.consensus;
     if let ClockState::Skewed(offset) = consensus.check_clock() {
@@ -125,8 +126,8 @@ fn names<'a>(guard: &RequestGuard, servers: impl IntoIterator<Item = &'a u64>) -
     names.join(", ")
 }
 
-/// Waits until a removed server's record is deleted. The removed server never applies that command, so there it waits
-/// only until it is no longer a member.
+/// Waits until a removed server's record is deleted. The removed server itself never applies that command, so on that
+/// server this only waits until it is no longer a member.
 pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
     let (mut status, mut applied) = (consensus.watch_status(), consensus.watch_position());
     let is_own = node_id == consensus.node_id();
@@ -146,7 +147,7 @@ pub async fn wait_until_server_removed(consensus: &Consensus, node_id: u64) {
             seen = applied.changed() => seen,
         };
         if seen.is_err() {
-            // Consensus has stopped locally, which says nothing about the removal.
+            // Consensus has stopped locally, which does not indicate whether the removal succeeded.
             return std::future::pending().await;
         }
     }

@@ -1,8 +1,8 @@
 //! Updates the cluster-wide settings, and compares them with a server's configuration file.
 //!
-//! An update changes only the settings that it specifies, and inconsistent TTLs are rejected. A configuration file only
-//! provides the initial settings (`app::create_cluster`) and has no effect on them afterwards. The effects of a change
-//! are in `mintmark_state::settings`.
+//! An update changes only the settings that it specifies, and inconsistent TTLs are rejected. The configuration file
+//! only provides the initial settings (`app::create_cluster`) and has no effect on them afterwards. The effects of a
+//! change are implemented in `mintmark_state::settings`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -147,7 +147,7 @@ impl From<&Config> for SettingsUpdate {
             jwt_key: None,
             jwt_key_life_seconds: None,
             retention_update: RetentionUpdate::default(),
-            // Sign-in is configured for the cluster, never in a server's file.
+            // Sign-in is configured cluster-wide, never in a server's configuration file.
             provider: ProviderUpdate::default(),
         }
     }
@@ -212,7 +212,7 @@ impl SettingsUpdate {
 /// command, so the request is idempotent.
 ///
 /// # Errors
-/// If the settings are inconsistent, were changed concurrently, or there is no quorum.
+/// Fails if the settings are inconsistent or were changed concurrently, or if there is no quorum.
 pub async fn update_settings(
     guard: &RequestGuard,
     proposer: Proposer,
@@ -250,7 +250,7 @@ pub fn settings_after(update: &SettingsUpdate, before: &Settings) -> Result<Sett
         })
 }
 
-/// Settings that differ between a server's file and the cluster, with the command that aligns them.
+/// Settings that differ between a server's configuration file and the cluster, and the command to reconcile them.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ConfigDrift {
     /// Each setting with both values.

@@ -1,8 +1,8 @@
 //! Reconciles cluster membership with the StatefulSet that runs the servers.
 //!
-//! The leader publishes the cluster's pin in a ConfigMap for new pods. Servers whose pods are scaled away are removed
-//! one at a time, as is a server that lost its volume, once its pod has rejoined as a new server. A server whose vote
-//! is needed for quorum is never removed.
+//! The leader publishes the cluster's pin in a ConfigMap for new pods. After a scale-down, the surplus servers are
+//! removed one at a time. A server that lost its volume is also removed once its pod has rejoined as a new server. A
+//! server whose vote is needed for quorum is never removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -123,8 +123,8 @@ impl ServerPodReconciler {
     }
 }
 
-/// Returns the node ID and name of the next server to remove: the highest ordinal that exceeds the replica count or was
-/// replaced by a newer server with the same name.
+/// Returns the node ID and name of the next server to remove. This is the server with the highest ordinal among those
+/// that exceed the replica count or were replaced by a newer server with the same name.
 fn next_to_remove(
     servers: &[&Server],
     stateful_set: &str,

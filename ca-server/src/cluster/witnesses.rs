@@ -19,7 +19,7 @@ use crate::request::error::ApiError;
 /// is current.
 ///
 /// # Errors
-/// If the change is invalid, or there is no quorum.
+/// Fails if the change is invalid or there is no quorum.
 pub async fn change_witnesses(
     guard: &RequestGuard,
     proposer: Proposer,

@@ -50,8 +50,8 @@ const NAME_MAX: usize = 64;
 pub const DEFAULT_SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Fewer would write a snapshot for nearly every command.
 const SNAPSHOT_ENTRIES_MIN: u64 = 20;
-/// Default backup interval. Authorities are prepared hours before they sign, so each backup contains those that are
-/// active until the next one.
+/// Default backup interval. Authorities are prepared hours before they become active, so each backup contains every
+/// authority that will be active before the next backup.
 const BACKUP_EVERY: Duration = Duration::from_secs(3600);
 /// A shorter interval would keep the server copying its data continuously.
 const BACKUP_EVERY_MIN: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ pub struct Config {
     /// OpenID discovery for external token verifiers.
     pub openid: Option<OpenIdListener>,
     pub kek: KekSource,
-    /// Keys that each wrap one copy of the KEK, by name.
+    /// Named keys, each of which wraps a copy of the KEK.
     pub kek_services: BTreeMap<String, KeyConfig>,
     /// The configured TTLs, checked for consistency.
     pub ttl: RequestedTtls,
@@ -109,7 +109,7 @@ pub struct Config {
     /// Filter of log messages.
     pub log_level: String,
     pub log_format: LogFormat,
-    /// The file that a migration of the KEK reads again.
+    /// The configuration file, which is reread during a KEK migration.
     pub file: Option<PathBuf>,
     /// The source of the key services' credentials. Empty unless the configuration was loaded from a file.
     pub environment: Environment,
@@ -119,11 +119,11 @@ pub struct Config {
 pub struct ListenConfig {
     /// Server API. Port 0 takes a free one.
     pub api: Address,
-    /// How others reach the API; `None`: as it is bound.
+    /// Advertised API address, or `None` to use the bind address.
     pub advertise_api: Option<Address>,
     /// Raft. Port 0 takes a free one.
     pub peer: Address,
-    /// How other servers reach it; `None`: as it is bound.
+    /// Advertised peer address, or `None` to use the bind address.
     pub advertise_peer: Option<Address>,
     pub admin_socket: PathBuf,
     /// Probes, metrics and the status page.
@@ -150,12 +150,12 @@ pub enum JoinSecret {
     /// The token itself.
     Value(SecretBytes),
     File(PathBuf),
-    /// A file with the token of the Kubernetes pod that the server runs in.
+    /// A file containing the token of the server's Kubernetes pod.
     PodToken(PathBuf),
 }
 
 impl Config {
-    /// Returns the verifier for pods that ask to become servers, if that is enabled.
+    /// Returns the verifier for pods that request to join as servers, if this feature is enabled.
     #[must_use]
     pub fn server_pod_verifier(&self, host: &Host) -> Option<ServerPodVerifier> {
         self.kubernetes.as_ref()?.server_pod_verifier(host)
@@ -175,7 +175,7 @@ impl Config {
         }
     }
 
-    /// Creates the clients of the key services. It contacts nothing.
+    /// Creates the key service clients without contacting the services.
     ///
     /// # Errors
     /// If a table under `kek.services` is invalid.
@@ -462,7 +462,7 @@ fn is_valid_name(name: &str) -> bool {
 /// Validates a JWT issuer.
 ///
 /// # Errors
-/// Fails if it is empty, too long, or contains control characters.
+/// Fails if the issuer is empty, is too long, or contains control characters.
 pub fn check_issuer(issuer: &str) -> Result<(), String> {
     if issuer.is_empty() || issuer.len() > ISSUER_MAX || issuer.contains(char::is_control) {
         return Err(format!("must be printable text of 1 to {ISSUER_MAX} bytes"));
@@ -561,7 +561,7 @@ fn check_kek(
 ) -> KekSource {
     check_kek_services(&raw.services, faults);
     let credentials = environment("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-    // Not started by systemd: the credential is absent, which seals the server.
+    // If the server was not started by systemd, the credential is missing and the server stays sealed.
     let credentials = credentials.unwrap_or_else(|| PathBuf::from("/run/credentials"));
     let credential = |name: &String, faults: &mut ConfigFaultCollector| {
         if name.is_empty() || name.contains('/') {

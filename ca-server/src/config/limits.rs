@@ -18,11 +18,12 @@ pub const PER_IDENTITY: &str = "limits.connections_per_identity";
 /// Largest count or rate.
 const COUNT_MAX: u32 = 1_000_000;
 const QUEUE_WAIT_MIN: Duration = Duration::from_millis(10);
-/// A burst may wait three times as long, and agents give up after 20 s.
+/// During a burst, requests may wait up to three times this long, and agents time out after 20 s.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const DEFAULT_CONNECTIONS: usize = 32_768;
-/// One address may use half of these, which is enough for 5,000 agents that connect at once.
+/// Default limit on concurrent handshakes. A single address may use half of the limit, which is enough for 5,000 agents
+/// connecting at once.
 const DEFAULT_HANDSHAKES: usize = 12_288;
 const DEFAULT_UNAUTHENTICATED: usize = 4096;
 
@@ -50,7 +51,7 @@ pub struct Limits {
     pub requests: RequestLimits,
 }
 
-/// The connection limits that the configuration sets. Defaults depend on the open-file limit.
+/// The configured connection limits. Defaults depend on the open-file limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ListenerLimits {
     pub connections: Option<usize>,
@@ -61,21 +62,21 @@ pub struct ListenerLimits {
 }
 
 impl ListenerLimits {
-    /// The largest effective value of `limits.handshakes`, if the configured one is above it.
+    /// Returns the effective maximum for `limits.handshakes`, if the configured value exceeds it.
     #[must_use]
     pub fn exceeded_handshakes_max(&self) -> Option<usize> {
         let effective = self.resolve(usize::MAX).max_handshakes;
         (self.handshakes? > effective).then_some(effective)
     }
 
-    /// The limits of a process that has file descriptors for `room` connections.
+    /// Computes the limits for a process that has enough file descriptors for `room` connections.
     #[must_use]
     pub fn resolve(&self, room: usize) -> ConnectionLimits {
         let defaults = ConnectionLimits::default();
         let all = self.connections.unwrap_or(DEFAULT_CONNECTIONS).min(room);
         let handshakes = self.handshakes.unwrap_or(DEFAULT_HANDSHAKES);
         let unauthenticated = DEFAULT_UNAUTHENTICATED.min(all.div_ceil(4));
-        // Whatever is configured, agents keep a part of the listener.
+        // Always reserve part of the listener's capacity for agents, regardless of the configuration.
         let unauthenticated = self
             .unauthenticated
             .map_or(unauthenticated, |wanted| wanted.min(all.div_ceil(2)));

@@ -9,7 +9,8 @@ use mintmark_runtime::config::DurationText;
 use super::RawRaft;
 use super::faults::ConfigFaultCollector;
 
-/// Heartbeats keep followers fresh enough to sign, which allows them one second.
+/// Valid heartbeat intervals. Followers can only sign while their state is at most one second old, and rely on
+/// heartbeats to stay current.
 const HEARTBEAT_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_millis(250);
 const HEARTBEATS_PER_ELECTION_TIMEOUT_MIN: u32 = 4;

@@ -1,7 +1,7 @@
 //! The `[audit]` section: sinks to which the audit log is exported.
 //!
-//! Sink names are unique, because they key the cursors and identify a sink across the cluster. Data sent to another
-//! host is encrypted.
+//! Sink names must be unique, because they are used as cursor keys and identify a sink across the cluster. Data sent to
+//! another host is encrypted.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -143,7 +143,7 @@ pub enum SinkTarget {
 }
 
 impl SinkTarget {
-    /// Returns the sink's name, as used in logs, in metrics and between servers.
+    /// Returns the sink's name, as used in logs, metrics and messages between servers.
     #[must_use]
     pub fn name(&self) -> String {
         match self {

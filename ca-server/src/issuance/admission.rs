@@ -1,8 +1,8 @@
 //! Decides which issuing requests start, wait or are shed.
 //!
-//! A request is admitted before its CSRs are parsed, and keeps its slot until its intents are proposed. Commit latency
-//! therefore does not count as load, and signing never waits: admitted work is finished. Operators' commands and the
-//! server's own SVID bypass admission.
+//! A request is admitted before its CSRs are parsed, and holds its slot until its intents are proposed. Commit latency
+//! therefore does not count as load. Signing never has to wait, so admitted work always runs to completion. Operator
+//! commands and the server's own SVID bypass admission.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use mintmark_signer::issuance::batch::{BATCH_INTENTS_MAX, LoadShedder, Overloade
 use crate::metrics::Metrics;
 use crate::request_limits::RequestLimit;
 
-/// SVIDs that each worker thread may be preparing: a few milliseconds of work.
+/// Maximum number of in-progress SVIDs per worker thread, equivalent to a few milliseconds of work.
 const SVIDS_PER_THREAD: usize = 128;
 /// Limit across all threads.
 const SVIDS_MAX: usize = 2048;
-/// Cost of an attestation, a resume, a token exchange or a signed statement, in SVIDs.
+/// Cost of an attestation, resumption, token exchange or signed statement, expressed as a number of SVIDs.
 const ENROLMENT_COST: usize = 8;
-/// SVIDs for which one agent may claim urgency. Beyond that its requests have normal priority.
+/// Rate at which an agent may request urgent SVIDs. Requests beyond this rate get normal priority.
 const URGENT_RATE: Rate = Rate {
     burst: 1_000,
     per_second: 10,
@@ -92,7 +92,8 @@ impl Admission {
     /// # Errors
     /// Fails if the request is shed.
     pub async fn admit_agent_svid(&self, agent: &SpiffeId) -> Result<WorkSlot, Overloaded> {
-        // A key of its own, so that the agent's workloads cannot use up its turn or its claim to urgency.
+        // Use a separate key, so that the agent's workloads cannot consume its queue share or its urgent-request
+        // allowance.
         let key = format!("own {agent}");
         let priority = self.claim_urgency(&key, ENROLMENT_COST);
         self.admit(priority, &key, ENROLMENT_COST).await
@@ -103,7 +104,7 @@ impl Admission {
     /// # Errors
     /// Fails if the request is shed.
     pub async fn admit_enrolment(&self, caller: &Caller) -> Result<WorkSlot, Overloaded> {
-        // Agents that can attest again renew their SVID that way.
+        // Agents that support re-attestation use it to renew their SVID.
         if let CallerIdentity::Svid {
             agent: Some(Ok(agent)),
             ..

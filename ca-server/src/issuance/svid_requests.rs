@@ -1,6 +1,6 @@
 //! Entry point for SVID requests. Applies admission control and rate limits before any cryptography.
 //!
-//! An agent that exceeds its token limit can still renew its certificates. A malformed item fails alone, without
+//! An agent that exceeds its token rate limit can still renew its certificates. A malformed item fails without
 //! affecting the rest of its batch.
 
 use std::sync::Arc;
@@ -125,7 +125,7 @@ impl SvidRequestHandler {
     /// Issues X.509-SVIDs for an agent's entries, returning one result per item, in order.
     ///
     /// # Errors
-    /// Fails if the batch is too large, the request is shed or rate-limited, or the permit is not an agent's.
+    /// Fails if the batch is too large, the request is shed or rate-limited, or the permit does not belong to an agent.
     pub async fn issue_x509_by_entry(
         &self,
         permit: Permit,
@@ -137,7 +137,7 @@ impl SvidRequestHandler {
         if count > SVID_BATCH_MAX {
             return Err(SvidRequestError::BatchTooLarge);
         }
-        // Before the rate limit, which a shed request must not use up.
+        // Do this before rate limiting, so that shed requests do not count against the rate limit.
         let slot = self
             .admission
             .admit_workload_svids(&agent.id, urgency, count);
@@ -160,7 +160,7 @@ impl SvidRequestHandler {
             tokio::task::consume_budget().await;
         }
         let outcomes = self.issuer.issue_x509(permit, &asks, Some(slot)).await;
-        // Only the status of a whole call can carry a retry hint.
+        // A retry hint can only be attached to the status of the whole call.
         if let Some(shed) = all_shed(&outcomes) {
             return Err(shed.into());
         }
@@ -202,7 +202,7 @@ impl SvidRequestHandler {
         self.issue_jwt(permit, subject, audience, Some(slot)).await
     }
 
-    /// Issues a pod's X.509-SVID to a mesh proxy. The request queues with those of the node's agent.
+    /// Issues a pod's X.509-SVID to a mesh proxy. The request shares a queue with requests from the node's agent.
     ///
     /// # Errors
     /// Fails if the request is shed, or the CSR or the subject is rejected.
@@ -380,7 +380,7 @@ impl SvidRequestHandler {
     }
 }
 
-/// The error of a batch whose intents were all shed.
+/// Returns an error for the whole batch if all of its intents were shed.
 fn all_shed(outcomes: &[Result<SignedX509, IssueError>]) -> Option<Overloaded> {
     let mut shed = outcomes.iter().map(|outcome| match outcome {
         Err(IssueError::Commit(CommitError::Overloaded(shed))) => Some(*shed),

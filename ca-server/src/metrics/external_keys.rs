@@ -1,4 +1,4 @@
-//! Metrics for the keys outside the cluster: those that wrap the KEK, and the upstream CA.
+//! Metrics for external keys: the KEK wrapping keys and the upstream CA.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::KekHealth;

@@ -1,4 +1,4 @@
-//! Metrics for the latency between servers and of the Raft log.
+//! Metrics for inter-server latency and Raft log latency.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

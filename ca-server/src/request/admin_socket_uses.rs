@@ -37,7 +37,8 @@ impl AdminSocketUseRecorder {
 
     /// Queues a use of this action.
     pub fn record(&self, action: Action) {
-        // If the queue is full, other uses from the same minute are about to be recorded.
+        // If the queue is full, it is fine to drop this use, since others from the same minute are about to be
+        // recorded.
         let _ = self.0.try_send(action);
     }
 }

@@ -1,9 +1,9 @@
 //! Turns an RPC that needs approval into an approval request, and returns its result once it is approved
 //! (`api::approval`).
 //!
-//! The state (`mintmark_state::approvals`) determines which commands need approval, so no method can omit the check.
-//! Calls with the same idempotency key map to one request, and repeating the call after the last approval returns the
-//! action's result.
+//! The state machine (`mintmark_state::approvals`) determines which commands need approval, so no method can skip the
+//! check. Calls with the same idempotency key map to the same request, and repeating the call after the final approval
+//! returns the action's result.
 
 use std::mem::discriminant;
 
@@ -25,7 +25,7 @@ use tonic::metadata::MetadataMap;
 use super::error::ApiError;
 use super::{RequestGuard, check_accepted};
 
-/// Reads the approval metadata of an RPC. Malformed values count as absent.
+/// Reads the approval metadata of an RPC. Malformed values are treated as absent.
 pub(super) fn approval_headers(metadata: &MetadataMap) -> ApprovalHeaders {
     let key = metadata.get(IDEMPOTENCY_HEADER);
     let reason = metadata.get_bin(REASON_HEADER);
@@ -108,8 +108,8 @@ impl RequestGuard {
         self.find_earlier_request(proposer, action).is_some()
     }
 
-    /// Finds the request for this action that an earlier call with the same key opened. Its result applies to this call
-    /// too.
+    /// Finds the approval request opened for this action by an earlier call with the same key. That request's result
+    /// also applies to this call.
     pub(super) fn find_earlier_request(
         &self,
         proposer: &Proposer,
@@ -117,7 +117,7 @@ impl RequestGuard {
     ) -> Option<ActionRequest> {
         let id = RequestId::from_bytes(proposer.approval.idempotency_key?);
         let known = self.consensus.read(|state| {
-            // Without an approval rule, the action is executed again instead of taking the request's result.
+            // If there is no approval rule, execute the action again instead of reusing the request's result.
             state.approval_rule()?;
             state.action_request(&id).cloned()
         });
@@ -127,8 +127,8 @@ impl RequestGuard {
     /// Opens a request unless an earlier call already did, and returns it if it has been approved.
     ///
     /// # Errors
-    /// [`ApiError::ApprovalNeeded`] while the request is open, and [`ApiError::RequestEnded`] if it ended without being
-    /// executed.
+    /// Returns [`ApiError::ApprovalNeeded`] while the request is open, and [`ApiError::RequestEnded`] if it was closed
+    /// without being executed.
     pub async fn open_request(
         &self,
         proposer: Proposer,
@@ -181,8 +181,8 @@ impl RequestGuard {
         }
     }
 
-    /// Finds the request that an earlier call with this key opened, so that values generated for it, such as an entry's
-    /// creation time, are reused.
+    /// Finds the request opened by an earlier call with this key, so that generated values such as an entry's creation
+    /// time can be reused.
     async fn find_repeated(
         &self,
         key: [u8; 16],

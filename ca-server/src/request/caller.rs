@@ -1,4 +1,5 @@
-//! Identifies the caller of a request against the current state, without verifying a chain under the state lock.
+//! Identifies the caller of a request using the current state. Certificate chains are verified without holding the
+//! state lock.
 
 use std::sync::Arc;
 

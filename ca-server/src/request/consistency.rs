@@ -1,8 +1,8 @@
 //! Read consistency levels.
 //!
-//! A linearizable read reflects every write that was acknowledged before it began, or fails. That includes the writes
-//! that change the caller's own roles. By default, reads are served from this server's applied state, as SPIRE's clients
-//! expect. Decisions that grant access are made in the log instead.
+//! A linearizable read either reflects every write acknowledged before it began, including changes to the caller's own
+//! roles, or fails. By default, reads are served from this server's applied state, as SPIRE clients expect. Decisions
+//! that grant access go through the log instead.
 
 use mintmark_access::{Action, Caller, Permit};
 use mintmark_proto::header::CONSISTENCY_HEADER;
@@ -32,8 +32,8 @@ impl Consistency {
 }
 
 impl RequestGuard {
-    /// Waits until this server's state has the requested consistency. Returns true if the state may have changed, so
-    /// that the caller must be authorized again.
+    /// Waits until this server's state meets the requested consistency level. Returns true if the state may have
+    /// changed, in which case the caller must be reauthorized.
     ///
     /// A linearizable read costs a quorum round trip, so it is rate-limited for callers that are not operators.
     pub(super) async fn catch_up(

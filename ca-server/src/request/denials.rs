@@ -1,8 +1,9 @@
-//! Audits requests that were denied before they became a command. `apply()` audits rejected commands and intents.
+//! Audits requests that are denied before a command is proposed. Rejected commands and intents are audited by
+//! `apply()`.
 //!
-//! The first denials of each kind are recorded immediately and further ones are summarized once a minute, so that a
-//! caller cannot flood the log. A background task does the writing, so a denial never waits for the log. Input from
-//! unauthenticated callers is never recorded, because it may be a mistyped secret.
+//! The first denials of each kind are recorded immediately, and subsequent denials are summarized once a minute so that
+//! a caller cannot flood the log. Events are written by a background task, so denying a request never blocks on the
+//! log. Input from unauthenticated callers is never recorded, because it may be a mistyped secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,10 +22,10 @@ use super::admin_socket_uses::AdminSocketUseRecorder;
 
 /// The period over which denials of one kind are summarized.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of distinct kinds per period, counted separately for authenticated and unauthenticated callers. All
-/// further kinds share one summary.
+/// Maximum number of distinct denial kinds per period, counted separately for authenticated and unauthenticated
+/// callers. Any additional kinds are combined into a single summary.
 const KINDS_MAX: usize = 32;
-/// Maximum number of targets that get an event of their own, per kind and period.
+/// Maximum number of targets that are recorded as individual events, per kind and period.
 const TARGETS_MAX: usize = 8;
 /// Maximum number of denials waiting to be recorded. Only authenticated callers have targets.
 const QUEUE_MAX: usize = KINDS_MAX * (TARGETS_MAX + 1);
@@ -235,7 +236,7 @@ impl DenialRecorder {
         }
         let denial = (kind.is_stranger, kind.leaf(target.clone()));
         if self.queue.try_send(denial).is_err() {
-            // The writer is backed up, so leave this denial to the summary.
+            // The writer's queue is full, so count this denial in the summary instead.
             lock(&self.denial_counts).count(kind, target.as_ref());
         }
     }

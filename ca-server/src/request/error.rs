@@ -1,7 +1,8 @@
 //! API errors and their only conversion to gRPC statuses.
 //!
-//! A status has a stable code, the cause and the next step. Its details carry the code as `google.rpc.ErrorInfo`, plus
-//! SPIRE's `PermissionDeniedDetails` if an agent must act on it. Messages never contain secrets.
+//! Each status includes a stable error code, the cause and a suggested next step. The details carry the code as
+//! `google.rpc.ErrorInfo`, plus SPIRE's `PermissionDeniedDetails` if an agent must act on the error. Messages never
+//! contain secrets.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -121,7 +122,7 @@ pub enum ApiError {
     InvalidResumeProof(Cow<'static, str>),
     #[error("this server is behind the position that the caller has seen")]
     ServerBehind,
-    /// Agents have seen a later state than this server has, which indicates a restore.
+    /// Agents have seen a newer state than this server's, which indicates a restore.
     #[error(
         "agents have seen a newer state than this server has, so issuance is paused until an operator confirms \
          the restore"
@@ -161,7 +162,7 @@ pub enum ApiError {
     /// The response could be stale.
     #[error("this server has lost contact with the quorum")]
     StaleState,
-    /// There is no quorum for a change that must not be applied later.
+    /// Quorum is unavailable, and the change must not be deferred.
     #[error(
         "the operation requires a quorum, but these servers are unreachable: {unreachable_servers}. Nothing was \
          changed, and the change will not be applied later"
@@ -234,7 +235,7 @@ impl ApiError {
         match self {
             Self::Denied(denied) => denied_codes(denied),
             Self::RateLimited { .. } => (code::RATE_LIMITED, GrpcCode::ResourceExhausted),
-            // Not `Unavailable`, to which agents respond with a connection to the next server.
+            // Avoid `Unavailable`, which would make agents fail over to the next server.
             Self::Overloaded(_) => (code::OVERLOADED, GrpcCode::ResourceExhausted),
             Self::Invalid { .. } | Self::Convert(_) => {
                 (code::INVALID_ARGUMENT, GrpcCode::InvalidArgument)
@@ -312,7 +313,7 @@ impl ApiError {
     /// Formats the status message: code, description and causes.
     fn message(&self) -> String {
         let (code, _) = self.error_and_grpc_codes();
-        // These causes are our own errors, so the caller may see them.
+        // These causes are our own error types, so they are safe to show to the caller.
         append_causes(format!("{code}: {self}"), self)
     }
 
@@ -329,7 +330,7 @@ impl ApiError {
 
     fn log(&self) {
         let (code, grpc) = self.error_and_grpc_codes();
-        // Only errors with a request ID are in a span, and an operator may search the log for those.
+        // Only errors with a request ID are inside a span. An operator may search the log for that ID.
         let is_named = !tracing::Span::current().is_none();
         let is_told = match grpc {
             GrpcCode::ResourceExhausted => false,
@@ -422,7 +423,7 @@ impl From<SvidRequestError> for ApiError {
     }
 }
 
-/// Returns the internal error for an agent's permit that names no agent.
+/// Returns the internal error for an agent permit that does not identify an agent.
 #[must_use]
 pub fn missing_agent_error() -> ApiError {
     ApiError::Internal(SvidRequestError::NoAgent.to_string())
@@ -447,7 +448,7 @@ fn denied_codes(denied: &AccessDenied) -> (Code, GrpcCode) {
         }
         AccessDenied::Forbidden { .. } => (code::DENIED, GrpcCode::PermissionDenied),
         AccessDenied::ExpiredSvid { .. } => (code::AGENT_EXPIRED, GrpcCode::PermissionDenied),
-        // On this code, an agent that missed a revocation resumes with its last key.
+        // This code makes an agent that missed a revocation resume with its last key.
         AccessDenied::UntrustedSvid { action, .. }
             if action.roles().contains(&mintmark_access::CallerRole::Agent) =>
         {

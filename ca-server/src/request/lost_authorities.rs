@@ -1,11 +1,13 @@
-//! Readmits authorities that were lost in a restore, on the evidence of a signed statement.
+//! Readmits authorities that were lost in a restore, using a signed statement as evidence.
 //!
-//! An agent keeps the last statement that it received while the servers accepted it. After a restore from a backup that
-//! predates the last active authority, the agent presents this statement, whose signing key is in the backup.
+//! Each agent stores the last statement that it received while it was still accepted by the servers. If the cluster is
+//! restored from a backup that predates the last active authority, the agent presents this statement. The key that
+//! signed the statement is in the backup.
 //!
-//! Only statements signed by the trust-domain key for this trust domain and cluster are accepted, and none if that key
-//! may be compromised. Size and novelty are checked before the signature. `mintmark_state::lost_authorities` decides
-//! which authorities return, and `unrecorded_agent_svid` readmits the agents.
+//! A statement is accepted only if the trust-domain key signed it for this trust domain and cluster. All statements are
+//! rejected if that key may be compromised. The size, and whether the statement contains anything new, are checked
+//! before the signature. `mintmark_state::lost_authorities` decides which authorities are readmitted, and
+//! `unrecorded_agent_svid` readmits the agents.
 
 use mintmark_access::proposer::Proposer;
 use mintmark_identity::statement::{StatementSignatures, verify_trust_statement};
@@ -84,8 +86,8 @@ fn has_sane_size(presented_statement: &GetStatementResponse) -> bool {
 }
 
 impl RequestGuard {
-    /// Returns a presented statement if the trust-domain key signed it. `has_new_information` runs first, so that the
-    /// common case of a statement with nothing new costs no signature verification.
+    /// Returns the presented statement if it is signed by the trust-domain key. `has_new_information` runs first, to
+    /// skip signature verification in the common case where the statement contains nothing new.
     pub fn verify_trust_statement(
         &self,
         presented_statement: Option<&GetStatementResponse>,
@@ -111,7 +113,8 @@ impl RequestGuard {
         }
     }
 
-    /// Returns the unknown authorities in a verified statement from a period that this state has lost.
+    /// Returns the unknown authorities listed in a verified statement, if it dates from a period that was lost from
+    /// this state.
     #[must_use]
     pub fn authorities_to_readmit(
         &self,

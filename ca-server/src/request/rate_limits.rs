@@ -1,4 +1,4 @@
-//! Per-caller rate limits of the API, other than those of SVIDs by entry (`issuance::svid_requests`).
+//! Per-caller API rate limits. The per-entry SVID limits are in `issuance::svid_requests`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::request_limits::{RequestLimit, RequestLimits};
 /// The token buckets of one server. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct RateLimiters {
-    /// Attestations, resumes and joins, by address (of IPv6 by /64), and there by token or agent.
+    /// Limits attestations, resumes and joins per address (per /64 for IPv6), and per token or agent within an address.
     attempts: Arc<RateLimiter>,
     statements: Arc<RateLimiter>,
-    /// Reports of agents, and queries that cost a round among the servers or grow with the state.
+    /// Limits agent reports, and queries that require a round trip between servers or whose cost grows with the state.
     reports: Arc<RateLimiter>,
 }
 
@@ -32,8 +32,8 @@ impl RateLimiters {
     }
 }
 
-/// An attempt that counts against its caller's limit when it is dropped, unless it is excused. Abandoning an attempt is
-/// therefore a failure too, or a caller could have evidence sent to a verifier without limit.
+/// An attempt that counts against the caller's limit when dropped, unless excused. Abandoned attempts thus count as
+/// failures; otherwise a caller could trigger unlimited requests to a verifier.
 #[must_use = "dropping the attempt records a failure"]
 pub struct PendingAttempt<'a> {
     limiter: &'a RateLimiter,
@@ -41,7 +41,7 @@ pub struct PendingAttempt<'a> {
 }
 
 impl PendingAttempt<'_> {
-    /// Ends an attempt that succeeded, or failed through no fault of the caller.
+    /// Completes the attempt without a penalty, because it succeeded or the caller did not cause the failure.
     pub fn excuse(mut self) {
         self.key = None;
     }
@@ -76,8 +76,8 @@ impl RequestGuard {
         self.limited(RequestLimit::Attempts, taken)
     }
 
-    /// Counts an attempt to authenticate without an SVID. A caller that names an existing token or agent has a separate
-    /// limit, so nodes behind one address do not lock each other out.
+    /// Counts an attempt to authenticate without an SVID. Each existing token or agent has its own limit, so nodes that
+    /// share an address do not lock each other out.
     ///
     /// # Errors
     /// When there were too many.
@@ -97,7 +97,7 @@ impl RequestGuard {
     /// nodes can attest from one address.
     ///
     /// # Errors
-    /// When too many attempts of this caller failed, or it is shed.
+    /// Fails if the caller has too many failed attempts, or if the request is dropped by load shedding.
     pub async fn admit_attempt(
         &self,
         caller: &Caller,
@@ -135,12 +135,12 @@ impl RequestGuard {
         let (key, limiter) = (caller.rate_limit_address(), &self.limiters.statements);
         self.limited(RequestLimit::Statements, limiter.check(&key))?;
         let slot = self.admission.admit_enrolment(caller).await?;
-        // Taken only now, so that shed requests do not use up the limit.
+        // Acquire the token only now, so that requests dropped by load shedding do not count against the limit.
         self.limited(RequestLimit::Statements, limiter.try_acquire(&key, 1))?;
         Ok(Some(slot))
     }
 
-    /// Counts a query that costs as much as an attempt.
+    /// Counts a query that is as expensive as an authentication attempt.
     ///
     /// # Errors
     /// When there were too many.
@@ -148,7 +148,7 @@ impl RequestGuard {
         self.take_attempt(&caller.rate_limit_key())
     }
 
-    /// Counts a report, or a query that is as frequent.
+    /// Counts a report, or a query that is expected at a similar rate.
     ///
     /// # Errors
     /// When there were too many.

@@ -1,7 +1,7 @@
 //! Evaluates the site policy (`mintmark_access::site_policy`) before a command is proposed. The state determines which
 //! actions are subject to it.
 //!
-//! Any failure denies the action. An action is evaluated only once, so it is not evaluated again after approval.
+//! Any evaluation failure denies the action. Each action is evaluated once, and is not re-evaluated after approval.
 
 use mintmark_access::proposer::Proposer;
 use mintmark_access::site_policy::{PolicyEvent, PolicyQuery};
@@ -35,7 +35,7 @@ impl RequestGuard {
             .await
     }
 
-    /// Evaluates the policy for a dry run, which leaves no audit event.
+    /// Evaluates the policy for a dry run, without recording an audit event.
     ///
     /// # Errors
     /// As for [`Self::evaluate_site_policy`].
@@ -77,7 +77,7 @@ impl RequestGuard {
         proposer.actor.policy_approvals = approvals;
         let can_wait = |state: &State| state.needs_approval(&proposer.actor, action);
         if approvals > 0 && !self.consensus.read(can_wait) {
-            // Earlier formats have no requests for access to a secret, and would grant it at once.
+            // Earlier formats do not support approval requests for secret access, and would grant access immediately.
             self.check_cluster_format(FORMAT_GUARDS)?;
         }
         Ok(proposer)
@@ -117,7 +117,7 @@ impl RequestGuard {
             decided => decided,
         };
         if decided.is_err() && denial == Denial::Recorded {
-            // Earlier formats have no target, and name a command by its first event.
+            // Earlier formats do not record a target, and identify a command by its first event.
             let is_detailed = self.consensus.read(State::records_detailed_denials);
             let event = question
                 .events
@@ -133,7 +133,7 @@ impl RequestGuard {
     /// Validates a new policy.
     ///
     /// # Errors
-    /// If the policy cannot be evaluated, on this server or on one of the previous release.
+    /// Fails if this server, or a server running the previous release, cannot evaluate the policy.
     pub async fn check_policy(&self, text: &str) -> Result<(), ApiError> {
         let format = self.consensus.read(State::format_version);
         let reviewed = self.policy_evaluator.review(text).await;
@@ -149,7 +149,7 @@ impl RequestGuard {
 }
 
 fn denial_target(event: &PolicyEvent) -> DenialTarget {
-    // Other actions with an entry, such as `secret.allow`, have a subject that is not the entry's ID.
+    // For other actions that involve an entry, such as `secret.allow`, the subject is not the entry ID.
     let ids = event.after.get("entry_id").and_then(|ids| ids.first());
     let entry_id = ids.or_else(|| event.action.starts_with("entry.").then_some(&event.subject));
     let entry = event.entry.as_ref().map(|entry| entry.spiffe_id.clone());

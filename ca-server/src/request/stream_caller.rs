@@ -1,7 +1,7 @@
 //! Authorizes the caller of a stream before every response.
 //!
-//! Authorization and the response use the same read of the state, so a revocation cannot fall between them. A denial
-//! that makes an agent discard its identity is first confirmed with a read index.
+//! The caller is authorized and the response is built from the same read of the state, so a revocation cannot occur
+//! between the two. A denial that makes an agent discard its identity is first confirmed with a read index.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct StreamCaller {
     action: Action,
     /// The connection's identity under the current authorities.
     connection_identity: Option<ConnectionIdentity>,
-    /// Its identity at the last response, if the authorities have changed since.
+    /// The connection's identity at the time of the last response, if the authorities have since changed.
     before: Option<ConnectionIdentity>,
 }
 
@@ -42,7 +42,7 @@ impl StreamCaller {
     /// Builds a response if the caller is still authorized.
     ///
     /// # Errors
-    /// Fails if it is not, or the denial cannot be confirmed.
+    /// Fails if the caller is no longer authorized, or if the denial cannot be confirmed.
     pub async fn read<T: Send>(
         &mut self,
         guard: &RequestGuard,
@@ -120,8 +120,8 @@ impl StreamCaller {
             .as_ref()
             .filter(|shown| shown.is_current(state));
         let shown = shown.ok_or_else(|| NoAnswer::Trust(state.cluster_authorities()))?;
-        // An agent must learn that an authority was revoked, even if it signed the agent's own SVID. So it gets this
-        // one update, and reconnects with another SVID.
+        // An agent must be told about a revoked authority even if that authority signed the agent's own SVID. Send this
+        // final update, after which the agent reconnects with a different SVID.
         let before = self.before.take();
         let told = before.filter(|_| self.action == Action::Sync);
         let caller = told.as_ref().unwrap_or(shown).caller(state, now);

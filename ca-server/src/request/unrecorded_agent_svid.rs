@@ -1,9 +1,9 @@
-//! Readmits agents whose SVIDs were issued during a period that a restore lost.
+//! Readmits agents whose SVIDs were issued during a period that was lost in a restore.
 //!
-//! Such an SVID is signed by an authority of this trust domain, so the cluster did issue it, and the agent must not
-//! lose its identity because the servers lost the record. The SVID is adopted once an operator has confirmed the
-//! restore; until then, issuance is on hold. `mintmark_state::unknown_agents` distinguishes lost SVIDs from
-//! deliberately removed ones.
+//! These SVIDs are signed by an authority of this trust domain, which proves that the cluster issued them. An agent
+//! must not lose its identity just because the servers lost the record. The SVID is adopted once an operator has
+//! confirmed the restore; until then, issuance is on hold. `mintmark_state::unknown_agents` distinguishes lost SVIDs
+//! from those that were removed deliberately.
 
 use mintmark_access::proposer::Proposer;
 use mintmark_access::{AccessDenied, AgentDenial};
@@ -24,7 +24,7 @@ use super::{RequestGuard, caller};
 /// Maximum number of certificates in an SVID's chain.
 const CHAIN_MAX: usize = 4;
 
-/// A verified agent SVID that the state may have lost.
+/// A verified agent SVID whose record may have been lost from the state.
 #[derive(Debug, Clone)]
 pub struct UnrecordedAgentSvid(AdoptAgent);
 
@@ -71,7 +71,7 @@ impl UnrecordedAgentSvid {
 }
 
 impl RequestGuard {
-    /// Returns the caller's SVID if it was rejected as unknown or not current, since the state may have lost it.
+    /// Returns the caller's SVID if it was rejected as unknown or not current, since its record may have been lost.
     pub(super) fn unrecorded_agent_svid(
         &self,
         info: Option<&ConnectionInfo>,
@@ -123,7 +123,7 @@ impl RequestGuard {
     /// otherwise the original rejection stands.
     ///
     /// # Errors
-    /// If an operator must first confirm the restore. The agent keeps its identity and retries.
+    /// Fails if an operator must first confirm the restore. In that case the agent keeps its identity and retries.
     pub async fn readmit_agent(&self, lost_svid: UnrecordedAgentSvid) -> Result<bool, ApiError> {
         let now = self.host.clock.now();
         let judged = |state: &State| {

@@ -6,11 +6,11 @@
 /// How a restore handles a command that was applied after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterRestore {
-    /// The command only grants access or records something, so losing it is safe.
+    /// The command only grants access or records information, so it is safe to lose.
     TakesNothingAway,
-    /// What the command ends or uses up does not outlive an epoch anyway (see `begin_epoch`).
+    /// Whatever the command revokes or consumes is invalidated by a new epoch anyway (see `begin_epoch`).
     EndsWithEpoch,
-    /// The command can take access away, and these audit events say how.
+    /// The command can revoke access, as described by these audit events.
     Replayed(&'static [Withdrawal]),
 }
 
@@ -75,7 +75,7 @@ withdrawals! {
 }
 
 impl Withdrawal {
-    /// Returns the withdrawal that an accepted event with this action may be.
+    /// Returns the kind of withdrawal that an accepted event with this action may represent.
     #[must_use]
     pub fn of_action(action: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|one| one.action() == action)

@@ -1,7 +1,8 @@
 //! A connected Kubernetes cluster, and the limits of its assignment.
 //!
-//! Everything that a cluster's API server reports is under the control of that cluster's admin. Only the cluster's name
-//! is not: the servers put it into the IDs of its agents and entries, and into the selector `k8s_psat:cluster`.
+//! A cluster's admin controls everything that its API server reports. The cluster name is the only value outside that
+//! admin's control: the servers include it in the IDs of the cluster's agents and entries, and in the
+//! `k8s_psat:cluster` selector.
 
 use mintmark_identity::entry::{EntryId, RegistrationEntry, is_dns_name};
 use mintmark_identity::scope::Scope;
@@ -29,12 +30,13 @@ pub fn cluster_of_agent(agent: &SpiffeId) -> Option<&str> {
     Some(rest.split_once('/')?.0)
 }
 
-/// Returns the cluster whose custom resources manage an entry. Its ID is `k8s.OWNER.RESOURCE.CLUSTER`.
+/// Returns the cluster whose custom resources manage an entry. These entries have IDs of the form
+/// `k8s.OWNER.RESOURCE.CLUSTER`.
 pub fn cluster_of_entry(id: &EntryId) -> Option<&str> {
     id.as_str().strip_prefix("k8s.")?.splitn(3, '.').nth(2)
 }
 
-/// Returns the `managed_by` value of the federations from a cluster's custom resources.
+/// Returns the `managed_by` value for federations created from a cluster's custom resources.
 pub fn federation_manager(cluster: &str) -> String {
     format!("k8s/{cluster}")
 }
@@ -199,7 +201,7 @@ impl ConnectedCluster {
         }
     }
 
-    /// Checks that a custom resource of this cluster may have this entry.
+    /// Checks that this cluster's custom resources are allowed to define this entry.
     pub fn check_entry(&self, entry: &RegistrationEntry) -> Decision<()> {
         let (name, parent) = (self.name(), &entry.parent_id);
         self.check_owns_entry(&entry.id)?;
@@ -224,7 +226,8 @@ impl ConnectedCluster {
         }
     }
 
-    /// Allows another entry while the cluster has fewer than remain free, so that it cannot crowd out the others.
+    /// Allows a new entry only if the cluster's entry count is below the remaining capacity, so that one cluster cannot
+    /// crowd out the others.
     pub fn check_has_room(&self, own_entries: usize, free_entries: usize) -> Decision<()> {
         match own_entries < free_entries {
             true => Ok(()),

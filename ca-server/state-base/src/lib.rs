@@ -1,4 +1,4 @@
-//! Building blocks of the replicated state that do not depend on it. Like the state, they do no I/O.
+//! Standalone building blocks for the replicated state. Like the state itself, they perform no I/O.
 //!
 //! Other crates import these items from `mintmark-state`.
 

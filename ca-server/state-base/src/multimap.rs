@@ -1,7 +1,7 @@
 //! A sorted one-to-many map for secondary indexes.
 //!
-//! The representation is canonical: keys without values are removed and the least value is stored inline, so maps with
-//! equal contents compare equal. Most keys have one value, which needs no extra allocation.
+//! The representation is canonical: keys without values are removed and the smallest value is stored inline, so maps
+//! with equal contents compare equal. Most keys have a single value, which needs no extra allocation.
 
 use std::collections::{BTreeMap, BTreeSet};
 

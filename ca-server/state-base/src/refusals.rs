@@ -1,7 +1,7 @@
 //! The reasons why a command or one of its items is refused, and their messages.
 //!
-//! From [`FORMAT_RELEASE_0_3`] on, the state stores a reason number instead of the message, so servers with different
-//! wording still have equal states. Every refusal has a stable code and contains no secrets.
+//! Starting with [`FORMAT_RELEASE_0_3`], the state stores a reason number instead of the message, so differences in
+//! wording between servers do not make their states diverge. Every refusal has a stable code and contains no secrets.
 
 use std::time::Duration;
 
@@ -63,11 +63,11 @@ macro_rules! refusals {
     };
 }
 
-// These messages are frozen: formats up to 4 store them in the state, and 0.2 servers use the same text. To reword one,
-// add the new wording after `=>`. Refusals numbered 200 and above can be reworded in place.
+// These messages are frozen, because formats up to 4 store them in the state and 0.2 servers use the same text. To
+// reword a message, add the new wording after `=>`. Refusals numbered 200 and above can be reworded in place.
 //
-// The number and the fields are stored in the state, so changing which number a refusal gets requires a new format. A
-// field is a value, such as an ID or a number, never a phrase.
+// The number and the fields are stored in the state, so renumbering a refusal requires a new format. Fields must be
+// values such as IDs or numbers, never phrases.
 refusals! {
     // Any command.
     3 Format needs_format(present, least)
@@ -488,8 +488,8 @@ fn duration(seconds: &str) -> DurationText {
 }
 
 impl CommandRefusal {
-    /// Creates a refusal whose message is never stored, because it is never replayed: either it concerns an intent, or
-    /// a retried command is evaluated again.
+    /// Creates a refusal whose message is not stored. It is never replayed, either because it applies to an intent or
+    /// because a retried command is evaluated again.
     pub fn new(code: Refusal, detail: impl Into<String>) -> Self {
         Self {
             code,
@@ -507,7 +507,7 @@ impl CommandRefusal {
         Self::new(Refusal::Invalid, detail)
     }
 
-    /// Turns the refusal of an item into the refusal of its command.
+    /// Converts the refusal of an item into a refusal of the whole command.
     pub fn from_item_result(item: ItemResult) -> Self {
         Self {
             reason: item.reason.clone(),
@@ -547,8 +547,8 @@ pub fn not_initialized_refusal() -> CommandRefusal {
     CommandRefusal::new(Refusal::NotInitialized, "the cluster is not initialized")
 }
 
-/// Returns the form of a result that the state stores. From format 5 on, an invalid item keeps only its code, because
-/// the API rejects such items earlier.
+/// Converts a result to its stored form. Starting with format 5, only the code is kept for an invalid item, because the
+/// API rejects invalid items earlier.
 pub fn to_stored_result(result: &CommandResult, format: u32) -> CommandResult {
     let mut stored = result.clone();
     if format < FORMAT_RELEASE_0_3 {

@@ -1,6 +1,6 @@
 //! Attested nodes: attestation, resumption, bans, eviction and bundle acknowledgements.
 //!
-//! - A ban survives later attestations, and ends only with eviction.
+//! - A ban persists across later attestations, and is lifted only by eviction.
 //! - If a response is lost, the agent's previous key stays valid.
 //! - An agent cannot acknowledge a bundle that does not exist yet.
 //!
@@ -44,22 +44,22 @@ use crate::core::format::{
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Kind of the selector that is an agent's own ID.
+/// The type of the selector whose value is the agent's own ID.
 pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
 
-/// What the path of every agent that joined by token contains, before the token.
+/// The path prefix that precedes the token in the ID of a join token agent.
 pub(crate) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
 
 /// Method name of attestation by join token.
 pub(crate) const JOIN_TOKEN_METHOD: &str = "join_token";
 
-/// An agent that was silent for longer has to attest again.
+/// How long an agent can be offline before it must attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// Selectors of one node; attestors yield a few dozen.
 const NODE_SELECTORS_MAX: usize = 1_024;
 
-/// Acknowledgements in one command: servers aggregate those of their agents.
+/// Maximum number of acknowledgements per command. Each server batches the acknowledgements from its agents.
 pub const ACKNOWLEDGEMENT_BATCH_MAX: usize = 10_000;
 
 /// Longest version text that an agent may report.
@@ -93,7 +93,7 @@ pub(crate) struct AttestedAgents {
     by_selector: SortedMultimap<Selector, SpiffeId>,
     /// Agents on cloud VMs, by the instance's name.
     by_instance: SortedMultimap<String, SpiffeId>,
-    /// Agents that joined by a token, by its hash: for longer than the token is kept.
+    /// Join token agents, keyed by token hash. Entries in this index outlive the token.
     by_token: BTreeMap<[u8; 32], SpiffeId>,
 }
 
@@ -115,7 +115,7 @@ impl AttestedAgents {
         self.by_id.iter()
     }
 
-    /// Nodes with ids above `after`, in order of their ids.
+    /// Iterates over the nodes with IDs greater than `after`, in ID order.
     pub(crate) fn iter_after(
         &self,
         after: Option<&SpiffeId>,
@@ -127,12 +127,12 @@ impl AttestedAgents {
             .map(|(_, node)| &node.record)
     }
 
-    /// The agent that joined by the token with this hash.
+    /// Returns the agent that joined using the token with this hash.
     pub(crate) fn find_by_join_token(&self, token: &[u8; 32]) -> Option<&SpiffeId> {
         self.by_token.get(token)
     }
 
-    /// Nodes that have all of these selectors (at least one).
+    /// Returns the nodes that have all of the given selectors. At least one selector is required.
     pub(crate) fn with_selectors<'a>(
         &'a self,
         selectors: &'a Selectors,
@@ -180,7 +180,7 @@ impl AttestedAgents {
     }
 }
 
-/// SHA-256 of the token in the path of an agent that joined by one.
+/// Returns the SHA-256 hash of the token in a join token agent's path.
 pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
     let token = agent.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
     Some(Sha256::digest(token.as_bytes()).into())
@@ -232,7 +232,7 @@ impl State {
         })
     }
 
-    /// The banned agent that attested by the same certificate, whatever it is called.
+    /// Returns the banned agent that attested with the same certificate, regardless of its ID.
     fn banned_agent_of_certificate(&self, selectors: &Selectors) -> Option<&SpiffeId> {
         let mut selectors = selectors.iter();
         let certificate = selectors
@@ -306,8 +306,8 @@ impl State {
         })
     }
 
-    /// A method that works once binds the agent to its first key: the same
-    /// attestation may repeat while that key is still the agent's.
+    /// Single-use attestation methods bind the agent to its first key. The attestation can be repeated only while the
+    /// agent still uses that key.
     fn check_reattestation(&self, agent: &SpiffeId, key: &[u8; 32]) -> Decision<()> {
         let Some(node) = self.nodes.get(agent) else {
             return Ok(());
@@ -318,7 +318,7 @@ impl State {
         Err(CommandRefusal::agent_attested_once(agent))
     }
 
-    /// Every rule about a resume, with the agent and the key that it proved; changes nothing.
+    /// Validates a resume without modifying the state. Returns the agent and the key of which it proved possession.
     pub(crate) fn check_resume(
         &self,
         body: &RecordResume,
@@ -403,8 +403,8 @@ impl State {
         })
     }
 
-    /// A ban also covers the agent's certificate or instance under any other ID. The leaf names it, so that a restore can
-    /// do the same.
+    /// A ban also applies to the agent's certificate or instance under any other ID. The audit leaf records the
+    /// certificate or instance, so that a restore can reapply the ban.
     fn banned_evidence(&self, agent: &SpiffeId) -> Option<Attestation> {
         let node = self.nodes.get(agent);
         let node = node.filter(|_| self.format_version() >= FORMAT_GUARDS)?;
@@ -440,7 +440,8 @@ impl State {
         agent: SpiffeId,
         reason: &str,
     ) -> Option<AttestedNode> {
-        // Before the record goes, because the path is a secret again after it.
+        // Append the leaf before removing the record, because the path is treated as a secret again once the record is
+        // gone.
         let leaf = Leaf {
             reason: reason.to_owned(),
             ..leaf_with_subject(context, "agent.evict", agent.to_string())
@@ -509,8 +510,8 @@ impl State {
         let names_hosts = self.format_version() >= FORMAT_RELEASE_0_3;
         let now = self.position().to_sequence_number();
         if let Some(record) = self.nodes.get_mut(&agent) {
-            // A stream says what is served. A poll only tells that the answer
-            // to the one before it arrived.
+            // A streaming agent reports the bundle that it is serving. A poll confirms only that the response to the
+            // previous poll was received.
             let served = if item.streams {
                 item.sequence
             } else {
@@ -535,7 +536,7 @@ impl State {
         Ok(())
     }
 
-    /// The record of an agent that is attested and not banned.
+    /// Returns the agent's record if it is attested and not banned.
     pub(crate) fn active_agent(&self, agent: &SpiffeId) -> Decision<&AttestedNode> {
         let Some(node) = self.nodes.get(agent) else {
             return Err(CommandRefusal::agent_not_attested(agent));
@@ -559,8 +560,8 @@ impl State {
     }
 }
 
-/// The agent was seen with its pending SVID: that and its key are the current ones, and those before
-/// are worth nothing any more.
+/// Makes the pending SVID and its key current once the agent has presented that SVID. The previous SVID and key are
+/// invalidated.
 pub(crate) fn promote_pending_svid(record: &mut AttestedNode) {
     record.current_serial = std::mem::take(&mut record.pending_serial);
     record.key_spki_sha256 = std::mem::take(&mut record.pending_key_spki_sha256);
@@ -574,8 +575,8 @@ fn node_selectors(body: &AttestNode) -> Decision<Selectors> {
         .map_err(|error| CommandRefusal::invalid(error.full_message()))
 }
 
-/// Returns the audit event for a node that attests with a new key without proving the previous one. Either it has lost
-/// its disk, or another process on the machine has taken the agent's place.
+/// Returns the audit event for a node that attests with a new key without proving possession of the old key. Either the
+/// node lost its disk, or another process on it has replaced the agent.
 fn key_replacement_leaf(
     context: &ApplyContext<'_>,
     old: &AttestedNode,

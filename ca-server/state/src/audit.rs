@@ -1,7 +1,7 @@
 //! The audit tree, its recent roots, and the canonical encoding of the leaves that commands append.
 //!
-//! A leaf has at most 1023 bytes. It contains only the SHA-256 hash of an identity or selector that is too long, and of
-//! a path with an unused join token.
+//! A leaf is at most 1023 bytes long. Overlong identities and selectors, and paths that contain an unused join token,
+//! are replaced by their SHA-256 hashes.
 
 pub mod changes;
 pub(crate) mod checkpoint;
@@ -33,17 +33,17 @@ const LEAF_VERSION: u32 = 1;
 /// Longest canonical leaf.
 pub const LEAF_LENGTH_MAX: usize = 1_023;
 
-/// Roots that are remembered between commands. A checkpoint is signed by a job
-/// while the tree grows on; this many commands may pass meanwhile.
+/// Number of recent roots to retain. The tree keeps growing while a background job signs a checkpoint, and up to this
+/// many commands may be applied in the meantime.
 pub const RECENT_ROOTS_MAX: usize = 4_096;
 
-/// Longest action and reason; ours are shorter, a proposer's are cut.
+/// Maximum length of an action or reason. Built-in values are shorter, and values supplied by a proposer are truncated.
 const ACTION_OR_REASON_LENGTH_MAX: usize = 96;
 
-/// Items that a list of a leaf keeps while anything else can still be shortened.
+/// Minimum number of list items that a leaf retains as long as other fields can still be shortened.
 const LIST_ITEMS_MIN: usize = 4;
 
-/// Strings longer than this are committed before shorter ones are.
+/// Length of a commitment. Only strings longer than this are replaced by commitments to save space.
 const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
 
 /// Replaces an unused join token in a change.
@@ -54,7 +54,7 @@ pub const DECISION_ACCEPTED: &str = "accepted";
 /// `decision` of a leaf about something that was refused.
 pub const DECISION_DENIED: &str = "denied";
 
-/// The part of the Merkle log that is replicated state.
+/// The part of the Merkle log that is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct AuditTree {
     pub(crate) frontier: Frontier,
@@ -80,7 +80,7 @@ impl AuditTree {
         self.recent_roots.push_back((size, self.frontier.root()));
     }
 
-    /// The root of the first `size` leaves, if it is remembered.
+    /// Returns the root of the first `size` leaves, if it is still retained.
     pub(crate) fn root_at_size(&self, size: u64) -> Option<Hash> {
         let found = self
             .recent_roots
@@ -91,12 +91,12 @@ impl AuditTree {
 }
 
 impl State {
-    /// Appends a leaf: fills in what every leaf has, bounds it, pushes its hash.
+    /// Appends a leaf, filling in the common fields, enforcing the size limit and adding its hash to the tree.
     pub(crate) fn append_leaf(&mut self, context: &mut ApplyContext<'_>, leaf: Leaf) -> u64 {
         self.append_leaf_for(context, leaf, None)
     }
 
-    /// Appends a leaf. A `requester` is its actor instead of the command's.
+    /// Appends a leaf. If `requester` is set, it is recorded instead of the command's actor.
     fn append_leaf_for(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -140,7 +140,7 @@ impl State {
         index
     }
 
-    /// Returns the before-and-after diff that a leaf records, and leaves none in it.
+    /// Removes and returns the before-and-after diff that a leaf records.
     fn take_change(&self, context: &mut ApplyContext<'_>, leaf: &mut Leaf) -> Option<Change> {
         if leaf.decision == DECISION_ACCEPTED && !context.changes.is_empty() {
             let request = context
@@ -155,8 +155,8 @@ impl State {
         Some(change)
     }
 
-    /// Removes unused join tokens from a change. The rest of each value stays, so that nobody can hide a value from the
-    /// policy by making it resemble an agent's path.
+    /// Redacts unused join tokens from a change. The rest of each value is preserved, so that a value cannot be hidden
+    /// from the policy by making it resemble an agent's path.
     pub(crate) fn withhold_tokens(&self, change: &mut Change) {
         let values = change.fields.iter_mut().flat_map(|field| {
             let changed = field.before.iter_mut().chain(&mut field.after);
@@ -176,8 +176,8 @@ impl State {
         }
     }
 
-    /// Appends the leaf of a refusal, unless it is one that leaves none.
-    /// Returns its index, or 0.
+    /// Appends a leaf for a refusal, unless the refusal is not audited. Returns the leaf's index, or 0 if no leaf was
+    /// appended.
     pub(crate) fn append_denial(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -190,8 +190,8 @@ impl State {
         self.append_leaf(context, into_denial_leaf(leaf, command_refusal.code))
     }
 
-    /// A join token is a secret until it is consumed, and its agent's path
-    /// contains it: such paths are committed, not written.
+    /// Replaces agent paths that contain an unused join token with commitments, because a token is secret until it is
+    /// consumed.
     fn hide_tokens(&self, leaf: &mut Leaf) {
         for text in identities(leaf) {
             if text.contains(JOIN_TOKEN_PATH_PREFIX) && !self.is_attested_path(text) {
@@ -200,7 +200,7 @@ impl State {
         }
     }
 
-    /// Whether this is an agent that has joined, or a selector of its node.
+    /// Returns true if the text is the ID of an agent that has joined, or one of its node selectors.
     fn is_attested_path(&self, text: &str) -> bool {
         let of_node = text.strip_prefix(AGENT_ID_SELECTOR);
         let id = of_node.and_then(|rest| rest.strip_prefix(':'));
@@ -226,12 +226,12 @@ pub(crate) fn actor_text(actor: &Actor) -> String {
     }
 }
 
-/// What stands in a leaf for a text that may not or cannot stand there itself.
+/// Returns the commitment that replaces text that is secret or too long to store in a leaf.
 pub(crate) fn commitment(text: &str) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())))
 }
 
-/// The texts of a leaf that come from outside: identities, ids, methods, selectors.
+/// Returns the externally supplied strings in a leaf: identities, IDs, methods and selectors.
 fn identities(leaf: &mut Leaf) -> Vec<&mut String> {
     let mut texts = vec![&mut leaf.actor, &mut leaf.subject];
     if let Some(part) = &mut leaf.issuance {
@@ -260,8 +260,7 @@ fn identities(leaf: &mut Leaf) -> Vec<&mut String> {
     texts
 }
 
-/// Byte fields of a leaf, none of which is longer than a digest when the
-/// command was well formed.
+/// Returns the byte fields of a leaf. For a well-formed command, none of them is longer than a digest.
 fn digests(leaf: &mut Leaf) -> Vec<&mut Vec<u8>> {
     let mut fields = vec![&mut leaf.request_sha256];
     if let Some(part) = &mut leaf.issuance {
@@ -302,8 +301,8 @@ fn bounded(mut leaf: Leaf) -> Leaf {
             *bytes = Sha256::digest(&*bytes).to_vec();
         }
     }
-    // Four names of missing parties, or four selectors, say more than one long identity;
-    // after that identities count for more. The leaf has the number of all.
+    // The first four missing parties or selectors are more informative than one long identity, so keep them. Identities
+    // take priority over the rest of the list. The leaf still records the total count.
     shorten_list(&mut leaf, LIST_ITEMS_MIN);
     while leaf.encoded_len() > LEAF_LENGTH_MAX {
         let longest = identities(&mut leaf)
@@ -322,7 +321,8 @@ fn bounded(mut leaf: Leaf) -> Leaf {
     leaf
 }
 
-/// Drops the last items of the leaf's list until the leaf fits or `least` are left. A leaf has at most one list.
+/// Drops items from the end of the leaf's list until the leaf fits or only `least` items remain. A leaf has at most one
+/// list.
 fn shorten_list(leaf: &mut Leaf, least: usize) {
     while leaf.encoded_len() > LEAF_LENGTH_MAX {
         let list = match (&mut leaf.entry, &mut leaf.attestation) {

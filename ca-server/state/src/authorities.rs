@@ -1,10 +1,10 @@
 //! The lifecycle of an authority: prepared, published, active, old, and finally retired or revoked. It can also be
 //! tainted.
 //!
-//! States only advance. For each kind, at most one authority is active and at most one untainted successor is pending.
-//! No two authorities share a key. The bundle changes in the same command as the authority, and the active authority
-//! leaves the bundle only after it has been replaced. `acknowledgements` defines who must acknowledge a bundle before
-//! activation.
+//! State transitions only move forward. For each kind, at most one authority is active and at most one untainted
+//! successor is pending. No two authorities share a key. The bundle is updated in the same command as the authority,
+//! and the active authority is removed from the bundle only after it has been replaced. `acknowledgements` defines who
+//! must acknowledge a bundle before activation.
 
 pub(crate) mod acknowledgements;
 pub(crate) mod authority_lifetime;
@@ -42,7 +42,8 @@ use crate::core::event::{Event, StatePosition};
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_EPOCHS};
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Maximum length of an ID. A hex SHA-256 has 64 digits, and ours are shorter.
+/// Maximum length of an authority ID. A hex-encoded SHA-256 hash has 64 characters, and the IDs we generate are
+/// shorter.
 const AUTHORITY_ID_MAX: usize = 128;
 
 /// Maximum size of a certificate or key, about twice that of an ML-DSA-65 pair with its signature.
@@ -60,7 +61,7 @@ pub(crate) struct Authorities {
     by_id: BTreeMap<String, Authority>,
     /// Foreign authorities, which never sign here.
     pub(crate) foreign_by_id: BTreeMap<String, Authority>,
-    /// The key that waits for a certificate from an offline CA.
+    /// The key that is awaiting a certificate from an offline CA.
     pub(crate) request: Option<AuthorityRequest>,
 }
 
@@ -73,8 +74,8 @@ impl Authorities {
         self.by_id.values()
     }
 
-    /// Returns `now`, or a later time if needed to come after every authority's preparation. Command time may not have
-    /// advanced.
+    /// Returns a time no earlier than `now` that is after the preparation time of every authority. This is needed
+    /// because command time may not have advanced.
     pub(crate) fn time_after_last_prepared_ms(&self, now: Timestamp) -> i64 {
         let prepared = self.iter().map(|one| one.prepared_at_ms);
         let newest = prepared.max().unwrap_or_default();
@@ -399,7 +400,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Takes an authority out of service permanently and deletes its private key.
+    /// Permanently deactivates an authority and deletes its private key.
     fn end_authority(
         &mut self,
         context: &mut ApplyContext<'_>,

@@ -1,4 +1,4 @@
-//! The cluster itself: its settings, servers, sealed keys and epochs.
+//! Cluster-level state: settings, servers, sealed keys and epochs.
 
 pub(crate) mod data_key;
 pub(crate) mod epoch;

@@ -1,4 +1,4 @@
-//! The machinery that all commands share: their descriptions, the context of `apply()`, refusals, formats and snapshots.
+//! Infrastructure shared by all commands: command descriptions, the `apply()` context, refusals, formats and snapshots.
 
 pub(crate) mod apply_context;
 pub(crate) mod command;

@@ -33,22 +33,22 @@ use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Entries that one command may carry. A longer request becomes several commands.
+/// Maximum number of entries per command. Larger requests are split into several commands.
 pub const ENTRY_BATCH_MAX: usize = 1_000;
 
 /// The registration entries, with their indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RegistrationEntries {
-    /// Behind pointers, since a tree keeps about half of its places free, and readers may keep an entry while the
-    /// state goes on.
+    /// Entries are stored behind `Arc`s because B-tree nodes are about half empty, and so that readers can hold an
+    /// entry while the state changes.
     by_id: BTreeMap<EntryId, Arc<RegistrationEntry>>,
     by_parent: SortedMultimap<SpiffeId, EntryId>,
-    /// Points to the entries themselves: a search reads them all in this order, and a lookup for each would cost more than
-    /// the search.
+    /// Points directly to the entries, because a search scans all of them in this order, and looking up each one by ID
+    /// would cost more than the search itself.
     by_spiffe_id: SortedMultimap<SpiffeId, EntryOrderedById>,
     by_selector: SortedMultimap<Selector, EntryId>,
-    /// Entries that name nodes (their parent is the servers' ID), each under
-    /// its first selector only: a node that has them all has that one.
+    /// Node aliases (entries whose parent is the servers' ID). Each alias is indexed by its first selector only, since
+    /// any matching node must have that selector.
     aliases: SortedMultimap<Selector, EntryId>,
     by_expiry: SortedMultimap<Timestamp, EntryId>,
     by_parent_and_expiry: SortedMultimap<(SpiffeId, Timestamp), EntryId>,
@@ -64,10 +64,10 @@ pub struct RegistrationEntries {
     pub(crate) deleted_revision_max: u64,
 }
 
-/// Entries whose SPIFFE ID is the parent of other entries, by their own parent.
+/// Entries whose SPIFFE ID is the parent of other entries, indexed by their own parent ID.
 ///
-/// An entry stays here after its last child is gone, because walks of an earlier graph still pass through it. The
-/// surplus depends on the history of the process, so this index is not compared.
+/// An entry stays in this index after its last child is removed, because traversals of earlier graphs still pass
+/// through it. These leftover entries depend on the history of the process, so this index is excluded from comparisons.
 #[derive(Debug, Clone, Default)]
 struct Links(SortedMultimap<SpiffeId, EntryId>);
 
@@ -119,7 +119,7 @@ impl RegistrationEntries {
         self.by_id.len()
     }
 
-    /// Entries with ids above `after`, in order of their ids.
+    /// Iterates over the entries with IDs greater than `after`, in ID order.
     pub(crate) fn iter_after(
         &self,
         after: Option<&EntryId>,
@@ -149,7 +149,7 @@ impl RegistrationEntries {
         self.by_parent.count(parent)
     }
 
-    /// The children of `parent` that have children themselves, or once had.
+    /// Returns the children of `parent` that have, or previously had, children of their own.
     pub(crate) fn links_under(
         &self,
         parent: &SpiffeId,
@@ -157,7 +157,7 @@ impl RegistrationEntries {
         self.links.0.get(parent).filter_map(|id| self.get(id))
     }
 
-    /// The children of `parent` that expire later than `after`, and not later than `until`.
+    /// Returns the children of `parent` that expire after `after` and no later than `until`.
     pub fn expiring_under<'a>(
         &'a self,
         parent: &'a SpiffeId,
@@ -172,7 +172,7 @@ impl RegistrationEntries {
             .map(|(_, id)| id)
     }
 
-    /// The entries that expire later than `after`, the nearest first.
+    /// Returns the entries that expire after `after`, soonest first.
     pub fn expiring_after(
         &self,
         after: Timestamp,
@@ -208,7 +208,7 @@ impl RegistrationEntries {
         self.by_spiffe_id.get(id).map(|entry| entry.0.as_ref())
     }
 
-    /// Entries after this one, in the order of their SPIFFE IDs and then of their own ids.
+    /// Iterates over the entries that follow the given entry, ordered by SPIFFE ID and then by entry ID.
     pub(crate) fn iter_by_spiffe_id(
         &self,
         after: Option<&(SpiffeId, EntryId)>,
@@ -241,7 +241,7 @@ impl RegistrationEntries {
         keys.flat_map(|key| self.aliases_by_first_selector(key))
     }
 
-    /// The distinct SPIFFE IDs of entries whose path starts with `prefix`, which ends with a slash.
+    /// Returns the distinct SPIFFE IDs of entries whose path starts with `prefix`. The prefix must end with a slash.
     pub(crate) fn ids_under<'a>(
         &'a self,
         domain: &TrustDomain,
@@ -270,7 +270,7 @@ impl RegistrationEntries {
             .filter_map(|id| self.get(id))
     }
 
-    /// Entries whose workloads get the bundle of another trust domain.
+    /// Returns the entries that federate with the given trust domain.
     pub fn federating_with(
         &self,
         domain: &TrustDomain,
@@ -286,8 +286,7 @@ impl RegistrationEntries {
                 && other.spiffe_id == entry.spiffe_id
                 && other.selectors == entry.selectors
         };
-        // One identity may stand under many parents, or one parent above many
-        // identities: the shorter list is searched.
+        // A SPIFFE ID can have many parents and a parent can have many children, so search the shorter list.
         if self.by_parent.count(&entry.parent_id) < self.by_spiffe_id.count(&entry.spiffe_id) {
             self.with_parent(&entry.parent_id).find(same)
         } else {
@@ -295,7 +294,7 @@ impl RegistrationEntries {
         }
     }
 
-    /// Ids of at most `limit` entries that expired before `now`.
+    /// Returns the IDs of up to `limit` entries that expired before `now`.
     pub(crate) fn expired(&self, now: Timestamp, limit: usize) -> Vec<EntryId> {
         let before = self
             .by_expiry
@@ -311,7 +310,7 @@ impl RegistrationEntries {
             .filter_map(|(_, id)| self.get(id))
     }
 
-    /// Stores an entry in place of the one with its id, which is returned.
+    /// Inserts an entry, and returns the previous entry with the same ID, if any.
     pub(crate) fn put(&mut self, mut entry: RegistrationEntry) -> Option<Arc<RegistrationEntry>> {
         if self.child_count(&entry.parent_id) == 0 {
             for EntryOrderedById(link) in self.by_spiffe_id.get(&entry.parent_id) {
@@ -402,7 +401,7 @@ impl RegistrationEntries {
     }
 }
 
-/// The selector under which a node alias is indexed; `None` for other entries.
+/// Returns the selector under which a node alias is indexed, or `None` if the entry is not a node alias.
 pub(crate) fn alias_key(entry: &RegistrationEntry) -> Option<&Selector> {
     if entry.parent_id.is_server() {
         entry.selectors.first()
@@ -458,7 +457,8 @@ impl State {
         }
     }
 
-    /// The entry as it will be stored, or why not, with the one in its place.
+    /// Validates a new entry and returns it in its stored form. On failure, returns the refusal and the conflicting
+    /// entry, if any.
     fn acceptable_entry(
         &self,
         context: &ApplyContext<'_>,
@@ -626,7 +626,8 @@ impl State {
         })
     }
 
-    /// Deletes one entry, if the actor may. What it does not see is refused as what does not exist.
+    /// Deletes an entry if the actor is authorized to. An entry that is not visible to the actor is reported as not
+    /// found.
     fn delete_entry_if_allowed(&mut self, context: &mut ApplyContext<'_>, id: &str) -> ItemResult {
         let entry = EntryId::parse(id).ok().and_then(|id| self.entries.get(&id));
         let Some(entry) = entry.filter(|entry| context.can_see(entry)) else {
@@ -653,7 +654,7 @@ impl State {
         refused.into_item_result(leaf_index)
     }
 
-    /// Deletes one entry and leaves its leaf, with a reason if nobody asked.
+    /// Deletes an entry and appends its audit event. The event includes a reason if the deletion was automatic.
     pub(crate) fn delete_entry(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -687,7 +688,8 @@ impl State {
         }
     }
 
-    /// Adds the selectors that decide who gets the identity, or got it until now.
+    /// Adds to the audit event the selectors that determine which workloads receive, or previously received, the
+    /// identity.
     fn with_selectors(&self, mut leaf: Leaf, entry: &Entry) -> Leaf {
         if self.format_version() >= FORMAT_RELEASE_0_3
             && let Some(change) = &mut leaf.entry
@@ -702,7 +704,7 @@ impl State {
     }
 }
 
-/// Returns true if an update changes which processes match the entry, or the identity that they get.
+/// Returns true if an update changes which processes match the entry or which identity they receive.
 pub(crate) fn is_moved(old: &RegistrationEntry, new: &RegistrationEntry) -> bool {
     new.parent_id != old.parent_id
         || new.spiffe_id != old.spiffe_id

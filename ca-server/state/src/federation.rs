@@ -1,9 +1,9 @@
 //! Federated trust domains: their endpoints, latest bundles and fetch status.
 //!
-//! A federated bundle is only served to workloads and grants no access to this cluster; it is never part of
-//! [`State::cluster_authorities`]. Only an operator can replace a bundle with an older one, or re-create a federation
-//! that an operator has ended. Keys that would break workloads are stored but never served, however the bundle arrived.
-//! `ca-server` fetches bundles, and `fanout` distributes them to agents.
+//! A federated bundle is only served to workloads and grants no access to this cluster. It is never part of
+//! [`State::cluster_authorities`]. Only an operator can roll a bundle back to an older version, or re-create a
+//! federation that an operator has deleted. Keys that would break workloads are stored but never served, regardless of
+//! how the bundle was obtained. `ca-server` fetches bundles, and `fanout` distributes them to agents.
 
 mod commands;
 pub(crate) mod partner_authorities;
@@ -45,7 +45,7 @@ const ENDED_FEDERATIONS_MAX: usize = 1_000;
 const MANAGER_MAX: usize = 256;
 /// Maximum length of a stored fetch error.
 const PROBLEM_MAX: usize = 300;
-/// Maximum number of skipped keys that are reported for one bundle, and likewise of unportable ones.
+/// Maximum number of skipped keys reported per bundle. The same limit applies to non-portable keys.
 const REPORTED_KEYS_MAX: usize = 8;
 
 /// A federated trust domain.
@@ -82,7 +82,8 @@ impl From<Bundle> for FederatedBundle {
     }
 }
 
-/// Truncates a report of skipped keys to what the state stores. The last line then counts the omitted keys.
+/// Truncates a report of skipped keys to the number that the state stores. If keys are omitted, the last line gives
+/// their count.
 #[must_use]
 pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
     let (named, omitted) = match skipped_keys.len() > REPORTED_KEYS_MAX {
@@ -124,13 +125,13 @@ impl FederatedTrustDomain {
         &self.trust_domain
     }
 
-    /// Returns its bundle endpoint, or `None` if only operators update the bundle.
+    /// Returns the bundle endpoint, or `None` if the bundle is only updated manually.
     #[must_use]
     pub const fn endpoint(&self) -> Option<&BundleEndpoint> {
         self.endpoint.as_ref()
     }
 
-    /// Returns the latest bundle as workloads receive it, if there is one yet.
+    /// Returns the latest bundle in the form delivered to workloads, if available.
     #[must_use]
     pub fn bundle(&self) -> Option<&Arc<Bundle>> {
         self.bundle.as_ref().map(|bundle| &bundle.served)
@@ -148,7 +149,8 @@ impl FederatedTrustDomain {
         self.record.skipped_keys.iter().chain(unportable)
     }
 
-    /// Returns true if the stored bundle has a sequence number, and `offered` has a lower one or none.
+    /// Returns true if the stored bundle has a sequence number and the sequence number of `offered` is lower or
+    /// missing.
     #[must_use]
     pub fn supersedes(&self, offered: &Bundle) -> bool {
         offered.sequence < self.bundle().and_then(|bundle| bundle.sequence)
@@ -246,7 +248,8 @@ impl FederatedDomains {
         }
     }
 
-    /// Prevents a manager from changing a federation that it did not create, or re-creating one that an operator ended.
+    /// Prevents a manager from changing a federation that it did not create, or from re-creating a federation that an
+    /// operator deleted.
     fn check_manager(&self, domain: &TrustDomain, managed_by: &str) -> Decision<()> {
         if managed_by.is_empty() {
             return Ok(());
@@ -343,7 +346,7 @@ impl State {
         // Earlier failures predate this change.
         next.record.problem.clear();
         next.record.failing_since_ms = 0;
-        // A resource keeps its initial bundle forever, and repeats it with every change to its endpoint.
+        // A custom resource always contains its initial bundle, and resends it whenever its endpoint changes.
         let keeps_newer = !body.managed_by.is_empty() && self.format_version() >= FORMAT_GUARDS;
         let bundle = bundle.filter(|bundle| !(keeps_newer && next.supersedes(&bundle.stored)));
         if bundle.is_some() && next.record.bundle != body.bundle {
@@ -520,7 +523,8 @@ impl State {
         self.federated_domain(domain)?.bundle()
     }
 
-    /// Returns the bundle document for agents. It is usually the stored one, which saves serializing it for each agent.
+    /// Returns the bundle document for agents. This is usually the stored document, which avoids serializing it for
+    /// each agent.
     #[must_use]
     pub fn federated_bundle_document(&self, domain: &TrustDomain) -> Vec<u8> {
         let known = self.federated_domain(domain);
@@ -530,8 +534,8 @@ impl State {
         })
     }
 
-    /// Returns the revision that a fetch is based on: the last operator change to this federation or to the one that
-    /// authenticates its endpoint.
+    /// Returns the revision that a fetch is based on. This is the last operator change to either this federation or the
+    /// federation that authenticates its endpoint.
     #[must_use]
     pub fn federation_revision(&self, domain: &FederatedTrustDomain) -> u64 {
         let vouching = domain.endpoint_domain();

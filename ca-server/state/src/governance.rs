@@ -1,4 +1,4 @@
-//! Who may change the trust domain: operators, grants, API keys, approvals and the privilege model.
+//! Access control for the trust domain: operators, grants, API keys, approvals and the privilege model.
 
 pub(crate) mod api_keys;
 pub(crate) mod approvals;

@@ -1,4 +1,4 @@
-//! Looks up the node names of agents and when a server last saw them.
+//! Looks up each agent's node names and the time it was last seen by a server.
 //!
 //! The lookup is best effort, so listing agents still works against older servers that do not support it.
 
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 /// Maximum number of agents listed for a duplicate name.
 const NAMED_MAX: usize = 5;
 
-/// Fetches the presence of at most 500 agents, keyed by SPIFFE ID.
+/// Fetches presence information for up to 500 agents, keyed by SPIFFE ID.
 pub async fn fetch_agent_presence(
     channel: &Channel,
     agents: Vec<String>,
@@ -57,7 +57,7 @@ pub fn strip_trust_domain(name: &str) -> &str {
     rest.split_once('/').map_or(name, |(_, path)| path)
 }
 
-/// A node name that several nodes joined with, although it should be unique.
+/// A node name that should be unique but was used by several nodes when they joined.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DuplicateNodeName {
     /// The name, without the trust domain.

@@ -8,7 +8,8 @@ use mintmark_runtime::host::Host;
 
 use crate::output::Output;
 
-/// A [`ClientContext`] with an output. It dereferences to the former, which is all that the client libraries need.
+/// A [`ClientContext`] combined with an output. Dereferences to the inner context, since the client libraries do not
+/// need the output.
 #[derive(Clone)]
 pub struct Context {
     pub client: ClientContext,

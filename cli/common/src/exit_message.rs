@@ -1,4 +1,4 @@
-//! Reads the reason for a daemon's exit from its log.
+//! Determines from a daemon's log why it exited.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use mintmark_runtime::disk::Disk;
 /// Number of trailing log lines to search for an error.
 const LAST_LINES: usize = 12;
 
-/// Returns the daemon's final error, or else the last lines of its log.
+/// Returns the daemon's final error, falling back to the last lines of its log.
 pub fn read_exit_message(log: &Path, disk: &dyn Disk) -> String {
     let log = disk.read(log).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);

@@ -1,7 +1,7 @@
 //! Lists upcoming expirations and their impact, for `mintmark expiring` and the console.
 //!
-//! Items that are renewing automatically are omitted, so that the list shows only what may need attention. Items that
-//! the operator may not see are omitted too, with a note.
+//! Items that are being renewed automatically are omitted, so the list only shows items that may need attention. Items
+//! that the operator is not authorized to view are also omitted, and a note indicates this.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ use crate::record;
 
 /// How long expired items stay in the list, in case they are still needed.
 const RECENTLY_EXPIRED_WINDOW: Duration = Duration::from_secs(86_400);
-/// An authority is rotated with a sixth of its lifetime left, and is overdue with less than an eighth.
+/// An authority is rotated when one sixth of its lifetime remains, and is considered overdue when less than one eighth
+/// remains.
 const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
 /// An item with an expiry.
@@ -153,7 +154,7 @@ fn from_wire(item: wire::Expiring) -> ExpiringItem {
     ExpiringItem::new(kind, name, item.id, end, then)
 }
 
-/// Lists overdue authorities and the upstream certificates of active ones.
+/// Lists authorities that are overdue for rotation, and the upstream certificates of active authorities.
 async fn authorities(
     channel: &Channel,
     now: Timestamp,
@@ -182,7 +183,7 @@ async fn authorities(
         }
         let above = authority.upstream_chain.iter();
         let above = above.filter_map(|der| CaCertificate::parse(der).ok());
-        // The chain is valid only until its first certificate expires.
+        // The chain expires as soon as any of its certificates does.
         if let Some(first) = above.min_by_key(|one| one.validity().not_after) {
             let then = "SVIDs that chain to it are no longer trusted: replace it and its files before then";
             let end = first.validity().not_after;

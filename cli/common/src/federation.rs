@@ -1,4 +1,4 @@
-//! Lists federated trust domains and names federation partners.
+//! Lists federated trust domains and describes federation partners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::bundle::fetch_bundle;
 /// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 1_000;
 
-/// The next step when partners need the new bundle.
+/// Next-step hint shown when federation partners need the new bundle.
 pub const SEND_INVITATION: &str = "send them the output of `mintmark federation invite`, or of `mintmark bundle show --format spiffe` if they run SPIRE";
 
 /// Lists all federated trust domains.
@@ -49,13 +49,13 @@ pub async fn list_domains(
     Ok(domains.into_values().collect())
 }
 
-/// Returns the names of the federated trust domains, unless the caller cannot list them.
+/// Returns the names of the federated trust domains, or `None` if the caller cannot list them.
 pub async fn federated_names(channel: Channel) -> Option<Vec<String>> {
     let domains = list_domains(channel, Consistency::default()).await.ok()?;
     Some(domains.into_iter().map(|one| one.trust_domain).collect())
 }
 
-/// Returns the next step for a trust domain that the cluster does not federate with.
+/// Returns a next-step hint for a trust domain that the cluster is not federated with.
 pub async fn suggest_domain(channel: Channel, name: &str) -> String {
     suggestion(name, &federated_names(channel).await.unwrap_or_default())
 }
@@ -67,7 +67,8 @@ fn suggestion(name: &str, known: &[String]) -> String {
     }
 }
 
-/// Warns about trust domains that are not in `known`. They are no error, because the federation may follow later.
+/// Warns about trust domains that are not in `known`. This is not an error, because the federation may be created
+/// later.
 pub fn warn_about_unknown_domains<'a>(names: impl Iterator<Item = &'a String>, known: &[String]) {
     let names: BTreeSet<&str> = names
         .map(|name| name.trim_start_matches("spiffe://"))
@@ -83,7 +84,7 @@ pub fn warn_about_unknown_domains<'a>(names: impl Iterator<Item = &'a String>, k
     }
 }
 
-/// Warns about SPIFFE IDs of another trust domain, for a search that can only find the cluster's own.
+/// Warns about SPIFFE IDs from other trust domains. Used for searches that only cover the cluster's own trust domain.
 pub async fn warn_about_foreign_ids(channel: Channel, ids: &[Option<&str>]) {
     let ids: Vec<_> = ids
         .iter()
@@ -106,7 +107,7 @@ pub async fn warn_about_foreign_ids(channel: Channel, ids: &[Option<&str>]) {
     }
 }
 
-/// Names the federated trust domains and the clients of the bundle endpoint, if there are any.
+/// Lists the federated trust domains and bundle endpoint clients, if there are any.
 pub fn name_partners<'a>(
     domains: impl Iterator<Item = &'a str>,
     pollers: impl Iterator<Item = &'a BundlePoller>,

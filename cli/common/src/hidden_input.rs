@@ -16,9 +16,10 @@ const CANCEL_KEYS: [u8; 2] = [3, 4];
 const BACKSPACE: [u8; 2] = [8, 127];
 /// Ctrl-U.
 const ERASE_LINE: u8 = 21;
-/// Input that follows Enter within this many tenths of a second is part of the same paste.
+/// Input that arrives within this interval after Enter, in tenths of a second, is treated as part of the same paste.
 const PASTE_GAP: u8 = 2;
-/// A rejected paste is read until it pauses for this many tenths of a second. The shell would execute the rest.
+/// A rejected paste is drained until input has been idle for this many tenths of a second. Otherwise, the shell would
+/// execute the remaining input.
 const PASTE_END: u8 = 10;
 
 /// Prompts for a line of at most `length_max` bytes.
@@ -26,8 +27,8 @@ pub fn prompt_hidden(label: &str, length_max: usize) -> io::Result<Zeroizing<Str
     HiddenInput::begin(label)?.line(length_max)
 }
 
-/// Prompts like [`prompt_hidden`], but fails if the line is probably not what the user meant: it is the start of a
-/// longer paste, or has the control characters of an editing key.
+/// Like [`prompt_hidden`], but rejects input that is probably unintended: the first line of a multi-line paste, or a
+/// line containing control characters from editing keys.
 pub fn prompt_single_line(label: &str, length_max: usize) -> io::Result<Zeroizing<String>> {
     let input = HiddenInput::begin(label)?;
     let line = input.line(length_max)?;
@@ -47,7 +48,7 @@ pub fn prompt_single_line(label: &str, length_max: usize) -> io::Result<Zeroizin
 struct HiddenInput(Termios);
 
 impl HiddenInput {
-    /// Shows the prompt last, because switching echo off discards earlier input.
+    /// Displays the prompt only after disabling echo, because doing so discards any pending input.
     fn begin(label: &str) -> io::Result<Self> {
         let input = Self(tcgetattr(io::stdin())?);
         input.set_mode(SetArg::TCSAFLUSH, None)?;
@@ -55,7 +56,7 @@ impl HiddenInput {
         Ok(input)
     }
 
-    /// Disables echo. With a timeout in tenths of a second, a read returns no bytes once it has passed.
+    /// Disables echo. If a timeout is given, in tenths of a second, reads return zero bytes when it expires.
     fn set_mode(&self, when: SetArg, timeout: Option<u8>) -> io::Result<()> {
         let mut quiet = self.0.clone();
         // Receive Ctrl-C as a character, so that the terminal can be restored.
@@ -91,7 +92,7 @@ impl HiddenInput {
         Ok(Zeroizing::new(text.to_owned()))
     }
 
-    /// Reads until the input pauses, and returns true if it had more than whitespace.
+    /// Discards input until it pauses. Returns true if it contained any non-whitespace characters.
     fn discard_until_pause(&self, tenths: u8) -> io::Result<bool> {
         self.set_mode(SetArg::TCSANOW, Some(tenths))?;
         let mut has_text = false;
@@ -111,7 +112,7 @@ fn next_byte() -> io::Result<Option<u8>> {
 
 impl Drop for HiddenInput {
     fn drop(&mut self) {
-        // If the terminal is gone, the error cannot be reported.
+        // If the terminal has been closed, there is nowhere to report the error.
         let _ = tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &self.0);
     }
 }

@@ -1,15 +1,15 @@
-//! Builds the one-line commands with which a machine joins the cluster or a colleague administers it.
+//! Builds the one-line commands for joining a machine to the cluster and for setting up a remote operator.
 //!
 //! The interactive command prompts for the token, which is printed on the next line, so that other users of the new
 //! machine cannot see it in the process list. Scripts get a command with the token inline.
 
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
-/// Everything except the token that a machine needs to join a cluster.
+/// The information that a machine needs to join a cluster, excluding the token.
 #[derive(Debug, Clone)]
 pub struct Invitation {
     pub trust_domain: String,
-    /// API addresses of the servers that are not leaving.
+    /// API addresses of the servers, excluding any that are leaving the cluster.
     pub servers: Vec<String>,
     /// API address of the queried server.
     server_address: String,
@@ -22,7 +22,7 @@ pub struct Invitation {
 pub struct JoinCommand {
     /// The command with the token inline, for scripts.
     pub command: String,
-    /// The command in the form that prompts for the token.
+    /// The interactive variant of the command, which prompts for the token.
     pub command_asking_for_token: String,
     pub token: String,
 }

@@ -1,5 +1,5 @@
-//! Identifies join tokens, and reads them from a file, a pipe or the terminal. The command line is visible to all local
-//! users.
+//! Derives join token IDs, and reads tokens from a file, a pipe or the terminal, since command-line arguments are
+//! visible to all local users.
 //!
 //! The user is prompted only if a token is needed, and a file's encoding and line endings do not matter.
 
@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::context::Context;
 
-/// Longer than any token, so that a file with other content is detected.
+/// Maximum input length. It exceeds the length of any token, so that a file containing something else can be detected.
 const LENGTH_MAX: usize = 1_024;
 const MISSING_TOKEN_HINT: &str = "pass the token with `--token-file FILE`. To create one, run `mintmark token server` or \
      `mintmark token create` on a server";
@@ -23,8 +23,8 @@ pub fn token_id(token: &str) -> String {
     join_token_leaf_subject(&Sha256::digest(token))
 }
 
-/// Returns true if the entry was created by a join token that names a node alias. Without it, the alias would have no
-/// agent.
+/// Returns true if the entry was created for a join token that specifies a node alias. Without this entry, the alias
+/// would not match any agent.
 pub fn is_join_token_alias(id: &str) -> bool {
     id.starts_with("join-token-")
 }

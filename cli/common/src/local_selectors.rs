@@ -1,4 +1,5 @@
-//! Explains why no process on this node can match a selector, such as a nonexistent path or user.
+//! Explains why a selector cannot match any process on this node, for example because it refers to a nonexistent path
+//! or user.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -11,7 +12,7 @@ const PROGRAM_MAGIC: &[u8] = b"\x7fELF";
 /// Maximum number of bytes read from a script's first line.
 const SCRIPT_LINE_MAX: u64 = 256;
 
-/// Joins all reasons into one message, so that the user can fix them at once.
+/// Combines all reasons into one message, so that the user can fix every problem at once.
 pub fn join_reasons(reasons: impl Iterator<Item = String>) -> Option<String> {
     reasons.reduce(|text, next| match text.ends_with('?') {
         true => format!("{text} Also, {next}"),
@@ -43,8 +44,8 @@ fn absent_name(kind: &str, by_number: &str, name: &str) -> String {
     }
 }
 
-/// Checks a path selector. The kernel reports the resolved executable, not a symlink to it or a script that it
-/// interprets.
+/// Checks a path selector. The kernel reports the resolved path of the executable, never the path of a symlink or an
+/// interpreted script.
 fn doubt_about_path(text: &str, disk: &dyn Disk) -> Option<String> {
     let path = Path::new(text);
     let real = match path.canonicalize() {

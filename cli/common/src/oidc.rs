@@ -1,4 +1,4 @@
-//! Names and limits of the external services that trust JWT-SVIDs.
+//! Naming rules and limits for external services that accept JWT-SVIDs.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 

@@ -91,7 +91,7 @@ impl Output {
         self.print_list(&mut records.into_iter(), item_kind)
     }
 
-    /// Consumes one record at a time, because a list may have 100,000 items.
+    /// Processes records one at a time, because a list may contain 100,000 items.
     fn print_list(
         self,
         records: &mut dyn Iterator<Item = Record>,
@@ -236,7 +236,8 @@ fn json<T: Serialize>(value: &T) -> Result<String, Failure> {
 
 fn yaml<T: Serialize>(value: &T) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| unprintable(&e))?;
-    // Unquoted YAML scalars cannot escape control characters. Fall back to JSON, which can and is valid YAML.
+    // Control characters cannot be escaped in unquoted YAML scalars. Fall back to JSON, which supports escaping and is
+    // also valid YAML.
     if text.contains(|c| !matches!(c, '\n' | '\t') && is_terminal_control(c)) {
         return json(value);
     }
@@ -293,7 +294,8 @@ pub fn print_error(text: &str) {
 pub async fn wait_until_output_closed() -> Failure {
     let watched = async {
         let output = std::io::stdout().as_fd().try_clone_to_owned()?;
-        // The unchecked constructor leaves stdout blocking, as printing requires. Nothing is written here.
+        // The unchecked constructor leaves stdout in blocking mode, which is required for printing. Nothing is written
+        // through this handle.
         let output = pipe::Sender::from_file_unchecked(output.into())?;
         output.ready(Interest::ERROR).await
     };
@@ -313,7 +315,7 @@ fn print(text: &str) -> Result<(), Failure> {
 /// Returns the terminal's width in columns, if stdout is a terminal.
 fn terminal_width() -> Option<u16> {
     let (width, _height) = terminal_size_of(std::io::stdout())?;
-    // A terminal of unknown size reports 0.
+    // The width is reported as 0 if the terminal size is unknown.
     Some(width.0).filter(|columns| *columns > 0)
 }
 

@@ -1,4 +1,4 @@
-//! Describes changes to objects other than entries, for a server to try in a dry run.
+//! Describes changes to objects other than entries, so that a server can evaluate them in a dry run.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_proto::convert::federation::endpoint_from_spire;
@@ -10,7 +10,7 @@ use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::spire::types;
 use mintmark_state::encode_action;
 
-/// Schedules a change relative to the entries of the same dry run.
+/// Orders a change relative to the entry changes in the same dry run.
 #[must_use]
 pub fn at_stage(stage: Stage, change: Change) -> OtherChange {
     OtherChange {
@@ -25,7 +25,8 @@ pub fn command(body: Body) -> Change {
     Change::Action(encode_action(body))
 }
 
-/// Describes creating or updating a federation. Returns `None` if it is invalid, which callers report themselves.
+/// Describes the creation or update of a federation. Returns `None` if the federation is invalid; the caller reports
+/// the error.
 #[must_use]
 pub fn put_federation(wanted: &types::FederationRelationship, is_new: bool) -> Option<Change> {
     let endpoint = endpoint_from_spire(wanted, None, None).ok()?;
@@ -47,7 +48,7 @@ pub fn put_federation(wanted: &types::FederationRelationship, is_new: bool) -> O
     })))
 }
 
-/// Describes setting a federated bundle. Returns `None` if it is invalid, which callers report themselves.
+/// Describes an update to a federated bundle. Returns `None` if the bundle is invalid; the caller reports the error.
 #[must_use]
 pub fn put_bundle(wire: &types::Bundle) -> Option<Change> {
     let bundle = Bundle::try_from(wire).ok()?;

@@ -1,6 +1,6 @@
 //! Detects misspelled selectors and suggests corrections. `advice` decides what to do with the entry.
 //!
-//! Selectors that a SPIRE agent can produce in some configuration are not treated as typos.
+//! A selector is not treated as a typo if a SPIRE agent could produce it under any configuration.
 
 use std::path::{Component, Path};
 
@@ -13,7 +13,7 @@ mod nodes;
 
 /// Workload selector types that only SPIRE agents produce. Node selectors have other types.
 const SPIRE_ONLY_TYPES: [&str; 2] = ["windows", "slurm"];
-/// Common alternative names, as selector type, synonym and correct name.
+/// Common synonyms for selector names, as tuples of selector type, synonym and correct name.
 const SELECTOR_SYNONYMS: [(&str, &str, &str); 11] = [
     ("k8s", "namespace", "ns"),
     ("k8s", "serviceaccount", "sa"),
@@ -115,7 +115,7 @@ fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(is_digit)
 }
 
-/// Checks that a path is absolute and normalized, as agents report it from the kernel.
+/// Checks that a path is absolute and normalized, like the paths that agents obtain from the kernel.
 fn problem_of_path(text: &str) -> Option<String> {
     let path = Path::new(text);
     if text.starts_with(['~', '$']) || path.components().any(|one| one == Component::ParentDir) {
@@ -157,7 +157,7 @@ fn suggest_selector(text: &str) -> Option<String> {
     (meant != text).then_some(meant)
 }
 
-/// Returns the selector names of a type.
+/// Returns the valid selector names for a selector type.
 fn names(kind: &str) -> Option<&'static [&'static str]> {
     let found = SELECTOR_KINDS.iter().find(|(own, _)| *own == kind)?;
     Some(found.1)

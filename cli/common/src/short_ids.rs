@@ -10,7 +10,7 @@ use mintmark_client::failure::{Exit, Failure};
 const SHORT_ID_DIGITS: usize = 8;
 /// Minimum number of digits in a partial ID.
 const PARTIAL_ID_MIN_DIGITS: usize = 4;
-/// Number of hexadecimal digits in a UUID and in the shortest other generated ID.
+/// Number of hexadecimal digits in a UUID, which is also the minimum for other generated IDs.
 const LONG_ID_DIGITS: usize = 32;
 /// Marks the omitted part of an ID.
 const ELLIPSIS: char = '…';
@@ -51,8 +51,8 @@ pub fn is_partial_id(input: &str) -> bool {
     digits.bytes().all(is_digit) && (PARTIAL_ID_MIN_DIGITS..LONG_ID_DIGITS).contains(&count)
 }
 
-/// Returns true if `partial_id` is a prefix or suffix of `id`. For an agent, the prefix is that of the last path
-/// segment.
+/// Returns true if `partial_id` is a prefix or suffix of `id`. For agent IDs, prefixes are matched against the last
+/// path segment.
 pub fn matches_partial_id(id: &str, partial_id: &str) -> bool {
     if let Some((start, end)) = partial_id.split_once(ELLIPSIS) {
         return id.len() >= start.len() + end.len() && id.starts_with(start) && id.ends_with(end);
@@ -61,7 +61,8 @@ pub fn matches_partial_id(id: &str, partial_id: &str) -> bool {
     id == partial_id || is_long(id) && (id.ends_with(partial_id) || name.starts_with(partial_id))
 }
 
-/// Returns the only candidate. If there is none, returns the input for the server to reject.
+/// Returns the single matching candidate. If nothing matches, returns the input unchanged so that the server can reject
+/// it.
 pub fn resolve_unique_id(input: &str, candidates: &[&str]) -> Result<String, Failure> {
     match candidates {
         [] => Ok(input.to_owned()),

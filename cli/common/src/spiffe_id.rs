@@ -1,4 +1,4 @@
-//! SPIFFE IDs as users type them and as SPIRE's API carries them.
+//! Converts SPIFFE IDs between their text form and SPIRE's API representation.
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::spiffe_id::SpiffeId;

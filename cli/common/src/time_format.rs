@@ -1,4 +1,4 @@
-//! Points in time on the command line.
+//! Parses time arguments on the command line.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -6,13 +6,13 @@ use std::time::Duration;
 use mintmark_identity::clock::Timestamp;
 use mintmark_runtime::config::DurationText;
 
-/// 2001-09-09. A smaller number is a date, a time of day or a duration without its unit.
+/// 2001-09-09. Smaller values are assumed to be a date, a time of day, or a duration that is missing its unit.
 const SECONDS_MIN: i64 = 1_000_000_000;
 /// 9999-12-31T23:59:59Z. Larger values are assumed to be in milliseconds.
 pub const SECONDS_MAX: i64 = 253_402_300_799;
 
-/// Parses a date, an RFC 3339 time, their forms without separators, or a number, and returns seconds since 1970.
-/// The caller decides what 0 means.
+/// Parses a date or RFC 3339 time (with or without separators), or a plain number, into a Unix timestamp in seconds.
+/// The meaning of 0 is up to the caller.
 pub fn parse_unix_time(text: &str) -> Result<i64, String> {
     let refuse = |hint: String| {
         format!(
@@ -45,13 +45,13 @@ pub fn parse_unix_time(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Rewrites `20270131`, `20270131T180000Z` or `2027-01-31 18:00:00Z` with the separators of RFC 3339.
+/// Normalizes `20270131`, `20270131T180000Z` or `2027-01-31 18:00:00Z` to use RFC 3339 separators.
 fn with_separators(text: &str) -> Option<String> {
     let Some(date) = text.get(..8).filter(|date| is_digits(date)) else {
         return Some(text.replacen(' ', "T", 1));
     };
     let rest = text.get(8..)?;
-    // Ten digits are seconds since 1970.
+    // A ten-digit number is a Unix timestamp, not a date.
     if !date.starts_with("20") && !date.starts_with("21")
         || is_digits(rest) && rest.len() < 4 && !rest.is_empty()
     {

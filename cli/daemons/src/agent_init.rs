@@ -1,7 +1,9 @@
-//! `mintmark agent init`: installs and starts an agent, using the join command printed by a server, or an attestor.
+//! `mintmark agent init`: installs and starts an agent, using either an attestor or the join command printed by a
+//! server.
 //!
-//! An existing configuration is left unchanged, except for the pin of a rotated trust domain key, and flags that
-//! contradict it are reported. The token file is updated for an agent that still has to join or rejoin.
+//! An existing configuration is left unchanged, except that the pin is updated if the trust domain key has been
+//! rotated. Flags that conflict with the configuration are reported. The token file is updated if the agent still needs
+//! to join or rejoin.
 
 use std::path::{Path, PathBuf};
 
@@ -65,7 +67,7 @@ pub struct InitArgs {
     setup: SetupArgs,
 }
 
-/// The attestors that need no files on the machine.
+/// Attestors that do not require any local files.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Attestor {
@@ -90,7 +92,7 @@ fn parse_option(text: &str) -> Result<(String, toml::Value), &'static str> {
 }
 
 impl InitArgs {
-    /// Returns the name of the attestation method, unless it is a join token.
+    /// Returns the name of the attestation method, or `None` for join tokens.
     fn method(&self) -> Option<String> {
         let attestor = self.attestor.and_then(|one| one.to_possible_value());
         let attestor = attestor.map(|value| value.get_name().to_owned());
@@ -245,7 +247,8 @@ async fn keep(args: &InitArgs, paths: &DaemonPaths, context: &Context) -> Result
     Ok(())
 }
 
-/// Rejects attestor settings that the file does not have. The agent would otherwise attest with the old ones.
+/// Rejects attestor options that are not in the existing configuration file, since the agent would otherwise attest
+/// with the old settings.
 fn check_options_match(args: &InitArgs, file: &Path, context: &Context) -> Result<(), Failure> {
     let (Some(method), Some(table)) = (args.method(), args.attestation_table()) else {
         return Ok(());
@@ -308,7 +311,8 @@ fn write(
         attestation: args.attestation_table(),
     };
     if args.attestor.is_some() {
-        // A corrected command would keep an invalid file, so none is written.
+        // Validate before writing, because rerunning the command with corrected arguments would not overwrite an
+        // invalid file.
         let text = toml::to_string(&file).unwrap_or_default();
         node_agent::config::parse(text.as_bytes(), &paths.config).map_err(|error| {
             let what = "the arguments do not form a valid configuration";

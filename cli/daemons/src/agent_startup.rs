@@ -1,7 +1,7 @@
 //! Starts `mintmark agent run` without the command-line parser.
 //!
-//! Building the parser runs code of every command and takes megabytes of stack and heap, which the
-//! agent on each node would keep resident. Any other spelling of the command takes the usual path.
+//! Building the parser executes code from every command and uses several megabytes of stack and heap, which would stay
+//! resident in the agent on every node. Any other form of the command goes through the normal parser.
 
 use std::ffi::OsString;
 
@@ -13,7 +13,7 @@ use mintmark_runtime::host::Host;
 
 use crate::daemon::{RunArgs, run_agent};
 
-/// Recognizes `agent run --config FILE`, as service units, the Helm chart and `mintmark dev` write it.
+/// Recognizes `agent run --config FILE`, the form used by service units, the Helm chart and `mintmark dev`.
 pub fn parse(arguments: &[OsString]) -> Option<RunArgs> {
     let words: Option<Vec<&str>> = arguments.iter().map(|word| word.to_str()).collect();
     let (file, exit_with_parent) = match *words?.as_slice() {

@@ -1,6 +1,7 @@
-//! Checks of the local daemons: their configuration files, keys, disks and admin sockets.
+//! Checks the configuration files, keys, disks and admin sockets of the local daemons.
 //!
-//! `mintmark doctor` prints all findings, and `mintmark init` and `mintmark config check` the open ones.
+//! `mintmark doctor` prints all findings, while `mintmark init` and `mintmark config check` print only unresolved
+//! findings.
 
 mod agent;
 pub mod agent_files;
@@ -35,7 +36,7 @@ pub use self::agent::check_attestation_evidence;
 pub use self::server_file::check_server_config;
 pub use self::workloads::check_attestor_dependencies;
 
-/// Checks the server that a configuration file describes, and its cluster.
+/// Checks the server described by a configuration file, and the cluster it belongs to.
 pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match ca_server::app::load_file(&context.host, path) {
         Ok(config) => config,
@@ -46,7 +47,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     }
     let disk = &context.host.disk;
     let start = DaemonRole::Server.start_command(path);
-    // Check the disk first: a server with a full disk does not start, whatever else is wrong.
+    // Check the disk first, because a full disk prevents the server from starting regardless of any other problems.
     let mut findings = machine::check_disk(&config.data_dir, disk, &start).await;
     let is_full = findings
         .iter()
@@ -102,7 +103,7 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
     findings
 }
 
-/// Checks the agent that a configuration file describes.
+/// Checks the agent described by a configuration file.
 pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     let config = match node_agent::config::load(&*context.host.disk, path) {
         Ok(config) => config,
@@ -134,7 +135,7 @@ pub async fn check_agent(path: &Path, context: &Context) -> Vec<Finding> {
     named.collect()
 }
 
-/// Returns the server's paths that must be private to its user.
+/// Returns the paths that must be accessible only to the server's user.
 fn secrets(config: &Config) -> Vec<std::path::PathBuf> {
     vec![
         config.keys_dir.clone(),

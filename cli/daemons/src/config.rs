@@ -26,9 +26,9 @@ use crate::checks::{
     kek_services, named_files, server_files, upstream,
 };
 
-/// A key that no daemon accepts.
+/// A configuration key that every daemon rejects as unknown.
 const UNKNOWN_KEY_LINE: &str = "no_such_key = 1";
-/// Fallback code for daemon errors that have none.
+/// Fallback error code for daemon errors that do not have their own.
 const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark config`.
@@ -128,8 +128,8 @@ fn report(
         .with_next_step("apply the `fix` for each critical finding, then check again"))
 }
 
-/// Lowers the finding about a join token file that does not exist yet. Installers check the configuration first, and
-/// only then request the short-lived token.
+/// Lowers the severity of the finding for a join token file that does not exist yet. Installers validate the
+/// configuration before they request the short-lived token.
 fn allow_pending_token(findings: &mut [Finding], token: &Path, context: &Context) {
     if context.host.disk.exists(token).unwrap_or(true) {
         return;

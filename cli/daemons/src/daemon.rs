@@ -14,7 +14,7 @@ use mintmark_runtime::telemetry::LogFormat;
 
 use crate::root_certificate::{self, RootCertificateArgs};
 
-/// Fallback code for daemon errors that have none.
+/// Fallback error code for daemon errors that do not have their own.
 const DAEMON_FAILED: &str = "MM-3016";
 
 /// Subcommands of `mintmark server`.

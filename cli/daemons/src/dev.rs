@@ -45,10 +45,10 @@ pub use self::args::DevArgs;
 
 /// How long to wait for the cluster to serve its first SVID.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of times to move servers to different ports.
+/// Maximum number of times to reassign server ports.
 const MOVES_MAX: u32 = 3;
 
-/// Runs `mintmark dev` and returns the exit code, which with `--exec` is that of the command.
+/// Runs `mintmark dev` and returns the exit code. With `--exec`, returns the command's exit code.
 pub async fn run(args: DevArgs, context: &Context) -> Result<u8, Failure> {
     let started = tokio::time::Instant::now();
     let (root, is_directory_temporary) = directory(&args, &context.host)?;
@@ -263,8 +263,8 @@ fn directory(args: &DevArgs, host: &Host) -> Result<(PathBuf, bool), Failure> {
     Ok((temporary_directory(parent_directories(), &tag), true))
 }
 
-/// Returns a path in the first of `parents` that suits sockets and configuration files. There is no intermediate
-/// directory, because the first user to create it would own it and could substitute another cluster.
+/// Returns a path under the first of `parents` that is suitable for sockets and configuration files. No intermediate
+/// directory is used, because the first user to create it would own it and could substitute a different cluster.
 fn temporary_directory(parents: Vec<PathBuf>, tag: &str) -> PathBuf {
     let name = format!("mintmark-dev-{tag}");
     let mut roots = parents.into_iter().map(|parent| parent.join(&name));

@@ -36,7 +36,7 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
         false => configs(context),
     };
     if !args.config.is_empty() {
-        // The advice may be followed from another directory.
+        // Use absolute paths, because the suggested commands may be run from a different directory.
         let given = args.config.iter();
         let given = given.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let given = given.map(|path| Ok((daemon_kind(&path, None, context)?, path)));

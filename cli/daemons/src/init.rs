@@ -1,7 +1,7 @@
 //! `mintmark init`: installs and starts a server, then prints the next steps.
 //!
-//! An existing configuration is reused, and answers that contradict it are rejected, so the command can safely be
-//! repeated after a failure.
+//! The command reuses an existing configuration and rejects settings that conflict with it, so it is safe to rerun
+//! after a failure.
 
 mod answers;
 mod args;

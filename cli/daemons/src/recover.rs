@@ -30,7 +30,7 @@ pub struct RecoverArgs {
     /// Configuration file of the remaining server.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Handling of denials that only the lost servers recorded.
+    /// Flags that control the handling of denials recorded only on the lost servers.
     #[command(flatten)]
     pub lost: LostDenialsArgs,
     /// Continue even if another server of this cluster is still running.
@@ -126,7 +126,8 @@ pub async fn confirm_restore(
         .print_record(&with_remaining_steps(result, &left, next))
 }
 
-/// Asks the server which denials it could not replay exactly. A server of release 0.3 cannot tell.
+/// Queries the server for the denials that it would be unable to replay exactly. Servers running release 0.3 do not
+/// support this query.
 async fn preview(
     client: &mut ClusterClient<Channel>,
     denials: Vec<LostDenial>,
@@ -141,7 +142,7 @@ async fn preview(
     Ok(by_hand.into_iter().map(LostDenial::from).collect())
 }
 
-/// The API keys that a running cluster has.
+/// Lists the IDs of a running cluster's API keys.
 async fn keys_at(server: Channel) -> Result<Vec<String>, Failure> {
     let mut client = SignInClient::new(server);
     let asked = client.list_keys(ListKeysRequest {});

@@ -1,6 +1,7 @@
-//! `mintmark server root-certificate`: certifies the key that `upstream.key_service` names.
+//! `mintmark server root-certificate`: creates a certificate for the key configured in `upstream.key_service`.
 //!
-//! It needs no running server, and never overwrites a file: a second root certificate would split the servers' trust.
+//! The command does not require a running server. It never overwrites a file, because a second root certificate would
+//! leave the servers trusting different roots.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -50,7 +51,7 @@ pub async fn run(args: &RootCertificateArgs, context: &Context) -> Result<(), Fa
     let raw = mintmark_runtime::config::load::<RawConfig>(&*host.disk, &args.config);
     let upstream = raw.map_err(|error| invalid(error.into()))?.upstream;
     let table = upstream.and_then(|upstream| upstream.key_service);
-    // Loading the file has reported any fault.
+    // Any validation errors were already reported when the file was loaded.
     let checked = table.and_then(|raw| Some((raw.check(&mut |_, _| {})?, raw.certificate)));
     let Some((settings, certificate)) = checked else {
         let what = format!(

@@ -1,7 +1,7 @@
-//! Starts an installed daemon so that it outlives the command, and waits until it is ready.
+//! Starts an installed daemon so that it keeps running after the command exits, and waits until it is ready.
 //!
-//! System-wide daemons run under systemd where available, and those in a custom directory are plain processes. The
-//! units installed here are the same as the packaged ones.
+//! System-wide daemons run under systemd where available. Daemons installed in a custom directory run as plain
+//! processes. This module installs the same unit files as the packages do.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ use tonic_health::pb::health_client::HealthClient;
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 /// Directory of an administrator's units.
 const ADMIN_UNIT_DIR: &str = "/etc/systemd/system";
-/// Where systemd looks for a command without a path.
+/// Directories that systemd searches when a command is specified without a path.
 const SYSTEMD_SEARCH_PATH: [&str; 4] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin"];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -131,7 +131,7 @@ pub fn systemd_read_write_paths() -> Vec<PathBuf> {
     folders.map(PathBuf::from).collect()
 }
 
-/// Prints how to start a daemon after only its files were written.
+/// Prints instructions for starting a daemon whose files were written without starting it.
 pub fn print_start_instructions(
     role: DaemonRole,
     config: &Path,
@@ -190,7 +190,7 @@ impl<'a> StartingDaemon<'a> {
         Ok(service)
     }
 
-    /// Installs the unit if no package did, enables it at boot, and starts it if `start` is set.
+    /// Installs the unit unless a package already provides it, enables it at boot, and starts it if `start` is set.
     fn enable(&self, start: bool) -> Result<(), Failure> {
         check_program()?;
         let (disk, unit) = (&*self.context.host.disk, self.role.systemd_unit());
@@ -300,7 +300,7 @@ pub async fn is_ready(host: &Host, socket: &Path) -> bool {
     }
 }
 
-/// Checks that this binary is on systemd's search path, since the unit does not give its directory.
+/// Checks that this binary is on systemd's search path, since the unit file does not specify an absolute path.
 fn check_program() -> Result<(), Failure> {
     let own = std::env::current_exe().unwrap_or_default();
     if SYSTEMD_SEARCH_PATH

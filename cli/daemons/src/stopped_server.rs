@@ -1,7 +1,7 @@
-//! Supports commands that root runs on a stopped server's files: `backup restore` and `cluster recover`.
+//! Support for `backup restore` and `cluster recover`, which run as root on the files of a stopped server.
 //!
-//! Such a command gets the key that systemd would pass to the server, and the files it writes are then handed over to
-//! the server's user.
+//! These commands load the key that systemd would normally pass to the server. Ownership of the files they write is
+//! then transferred to the server's user.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use mintmark_signer::kek::{KekError, KekSource, PassphraseSource, check_kek, tri
 
 use crate::checks::kek_services;
 
-/// Directories that systemd searches for a credential when the unit gives no path.
+/// Directories that systemd searches for a credential when the unit does not specify a path.
 const CREDENTIAL_STORE_DIRS: [&str; 3] = ["/etc/credstore", "/run/credstore", "/usr/lib/credstore"];
 /// Suffix of the corresponding directories for encrypted credentials.
 const ENCRYPTED_SUFFIX: &str = ".encrypted";
@@ -73,7 +73,8 @@ pub fn give_files_to_service_user(
 ) -> Result<(), Failure> {
     let disk = &*context.host.disk;
     let own = nix::unistd::geteuid().as_raw();
-    // The user does not exist before the first start, when systemd creates it and assigns the files to it.
+    // The user does not exist until the first start, at which point systemd creates it and makes it the owner of the
+    // files.
     let state = config
         .data_dir
         .parent()
@@ -174,7 +175,7 @@ impl Credential {
     fn check(&self, config: &Config, context: &Context) -> Result<(), Failure> {
         let (disk, vault) = (&*context.host.disk, vault_file(&config.keys_dir));
         let Err(error @ KekError::WrongKey { .. }) = check_kek(disk, &vault, &config.kek) else {
-            // The code that uses the file reports any other problem with it.
+            // Any other problem with the file is reported later, when it is used.
             return Ok(());
         };
         let file = self.file.display();

@@ -32,7 +32,7 @@ use crate::cluster_probe::probing_status_request;
 use crate::finding::{CLUSTER_SUBJECT, Finding, KEK_LOCATION_HINT, Severity};
 
 /// Checks the status that a server reports for itself and its cluster. For a local server, `local_config_and_kek_hint`
-/// gives its configuration file and the location of its key-encryption key.
+/// contains its configuration file and the location of its key-encryption key.
 pub async fn check_cluster(
     channel: Channel,
     local_config_and_kek_hint: Option<(&Path, &str)>,

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 
-/// A status request that also proves that the cluster commits.
+/// Builds a status request that also verifies that the cluster can commit writes.
 pub fn probing_status_request() -> Request<GetStatusRequest> {
     let mut request = Request::new(GetStatusRequest {});
     let value = MetadataValue::from_static("true");
@@ -26,7 +26,7 @@ pub enum CommitOutcome {
     Failed {
         error: String,
     },
-    /// The server runs a release without the probe.
+    /// The server's release does not support the probe.
     NotTested,
 }
 
@@ -56,7 +56,8 @@ impl fmt::Display for CommitOutcome {
     }
 }
 
-/// One server's figures. Each is absent if the server that measures it has not reported it.
+/// Replication measurements for one server. A value is absent if the server responsible for measuring it has not
+/// reported it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct ReplicationFigures {
     /// From the leader.

@@ -1,4 +1,4 @@
-//! The arguments of `mintmark doctor`, and the command in builds without the daemons.
+//! The arguments of `mintmark doctor`, and its implementation for builds that do not include the daemons.
 
 use std::path::{Path, PathBuf};
 
@@ -39,7 +39,7 @@ pub async fn run(args: DoctorArgs, context: &Context) -> Result<(), Failure> {
     report_findings(findings, args.fail_on, context)
 }
 
-/// Checks the cluster that the connection flags select, without knowing its configuration files.
+/// Checks the cluster selected by the connection flags, without access to its configuration files.
 pub async fn check_selected_cluster(context: &Context) -> Result<Vec<Finding>, Failure> {
     let is_remote = RemoteCluster::from_args_or_context(&context.args, &context.host)?.is_some();
     let channel = context.args.connect_server(&context.host).await?;
@@ -48,7 +48,8 @@ pub async fn check_selected_cluster(context: &Context) -> Result<Vec<Finding>, F
     Ok(check_cluster(channel, local, context).await)
 }
 
-/// Skipping files named with `--config` is critical, so that a script does not take them for valid.
+/// The finding is critical if files passed with `--config` were skipped, so that scripts do not assume that they are
+/// valid.
 fn skipped_local_checks(configs: &[PathBuf]) -> Finding {
     let (severity, what) = match configs.first() {
         Some(file) => (

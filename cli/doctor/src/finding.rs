@@ -1,7 +1,8 @@
 //! The result of a check, and how results are printed.
 //!
-//! Finding IDs are stable. Following a finding's advice clears it. An `ok` finding states only what was observed: a check
-//! that could not run reports `info`, and one that can only detect a fault reports nothing otherwise.
+//! Finding IDs are stable, and applying the suggested fix clears the finding. An `ok` finding states only what was
+//! actually observed. A check that could not run reports `info`, and a check that can only detect failures reports
+//! nothing unless it detects a failure.
 
 use clap::ValueEnum;
 use mintmark_cli_common::context::Context;
@@ -35,7 +36,7 @@ const CLUSTER_FINDING_IDS: [&str; 21] = [
     "issuer-keys",
 ];
 
-/// Findings about one server whose text differs slightly each time, or by who reports them.
+/// Per-server findings whose text varies slightly between measurements, or depending on which server reports them.
 const MEASURED_FINDING_IDS: [&str; 6] = [
     "audit-log",
     "clock",
@@ -134,7 +135,7 @@ impl Finding {
         }
     }
 
-    /// Adapts the fix for an operator on another machine, where the command would have no effect.
+    /// Rewrites the fix for an operator who is on a different machine, where running the command would have no effect.
     pub(crate) fn for_another_machine(self) -> Self {
         let is_command = ["mintmark ", "timedatectl "]
             .iter()
@@ -163,14 +164,14 @@ impl Finding {
     }
 }
 
-/// The advice for a key-encryption key that is missing on another machine.
+/// Advice shown when the key-encryption key is missing on a remote server.
 pub(crate) const KEK_LOCATION_HINT: &str =
     "run `mintmark doctor` on that machine: it shows where the key belongs";
 
 /// The subject of a finding that is the same on every server.
 pub(crate) const CLUSTER_SUBJECT: &str = "cluster";
 
-/// Prints the findings, most severe first, and fails if any reaches `fail_on`.
+/// Prints the findings, most severe first, and fails if any has a severity of `fail_on` or higher.
 pub fn report_findings(
     findings: Vec<Finding>,
     fail_on: Severity,
@@ -192,7 +193,7 @@ pub fn report_findings(
     }
 }
 
-/// A finding that several servers report is printed once.
+/// A finding reported by several servers is printed only once.
 fn worst_first(findings: Vec<Finding>) -> Vec<Finding> {
     let mut sorted = findings;
     sorted.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

@@ -17,7 +17,7 @@ const NOT_RESOURCES: [(&str, &str); 3] = [
     ("bundle", "a bundle is derived from the authorities"),
 ];
 
-/// Flags whose value differs between commands.
+/// Flags that take a different kind of value depending on the command.
 const FLAGS_WITH_SEVERAL_VALUES: [(&str, &str); 4] = [
     ("agent", "an agent's ID, or its name before it has one"),
     ("owner", "the Unix owner of a file, or a secret's contact"),
@@ -25,7 +25,7 @@ const FLAGS_WITH_SEVERAL_VALUES: [(&str, &str); 4] = [
     ("write", "a file, or a directory if there are several"),
 ];
 
-/// A released command line, and its current spelling.
+/// Command lines from earlier releases, each paired with its current equivalent.
 const RELEASED: &str = "\
 agent evict a = agent delete a
 authenticator add --name a = authenticator create --name a
@@ -66,7 +66,7 @@ fn listed(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|one| !one.is_hide_set())
 }
 
-/// Returns every command that the help lists, with its path.
+/// Returns every command shown in the help, along with its path.
 fn tree(root: &Command) -> Vec<(String, &Command)> {
     let mut all = vec![(root.get_name().to_owned(), root)];
     for inner in listed(root) {
@@ -156,7 +156,7 @@ fn every_resource_has_each_verb_or_a_reason_for_its_absence() {
 
 #[test]
 fn the_help_offers_no_synonym_of_a_standard_verb() {
-    // Revoking an authority keeps its record, and a server is a member of the cluster, not an object in it.
+    // A revoked authority's record is retained, and servers are cluster members rather than resources.
     let exceptions = ["mintmark authority revoke", "mintmark cluster remove"];
     let root = Cli::command();
     for (path, command) in tree(&root) {

@@ -1,4 +1,4 @@
-//! Suggests the correct command or flag for typos, omissions and spellings from other tools.
+//! Suggests the correct command or flag when the user makes a typo, omits something, or uses another tool's syntax.
 
 use std::ffi::OsString;
 

@@ -33,7 +33,7 @@ const SOURCES: [&str; 19] = [
     "SECURITY.md",
 ];
 const NAME: &str = "mintmark ";
-/// Ends a command in prose, in a string or in a shell.
+/// Strings that mark the end of a command in prose, string literals or shell code.
 const COMMAND_TERMINATORS: [&str; 13] = [
     " < ", "`", "\"", "\n", "\\n", "|", "&&", ";", ")", ">", "</", " #", "   ",
 ];
@@ -43,7 +43,7 @@ const COMMAND_TERMINATORS: [&str; 13] = [
 struct CommandMention {
     place: String,
     words: Vec<String>,
-    /// Whether it is one of `kubectl mintmark`.
+    /// Whether this is a `kubectl mintmark` command.
     is_of_plugin: bool,
 }
 
@@ -56,7 +56,7 @@ impl CommandMention {
         }
     }
 
-    /// Returns the parse error, if any. Prose may name a command without its required arguments.
+    /// Returns the parse error, if any. A command mentioned in prose may omit its required arguments.
     fn fault(&self, complete: bool) -> Option<String> {
         if let [help, code, ..] = &self.words[..]
             && help == "help"
@@ -103,7 +103,8 @@ fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
         if before.is_some_and(|c| c.is_alphanumeric() || "-_./".contains(c)) {
             return None;
         }
-        // A namespace, a Helm release or a key derivation label, not the program.
+        // In these contexts, the name refers to a namespace, a Helm release or a key derivation label rather than the
+        // binary.
         if ["-n ", "helm install ", "b\""]
             .iter()
             .any(|one| joined[..at].ends_with(one))
@@ -129,7 +130,7 @@ fn words(rest: &str) -> Vec<String> {
         .filter_map(|end| rest.find(end))
         .min();
     let command = &rest[..end.unwrap_or(rest.len())];
-    // A quoted string is one word.
+    // Treat a quoted string as a single word.
     let parts: Vec<&str> = command.split('\'').collect();
     let parts = parts.iter().enumerate().map(|(number, part)| {
         let is_quoted = parts.len() % 2 == 1 && number % 2 == 1;
@@ -166,7 +167,7 @@ fn texts(path: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The tests of this file name commands that do not exist.
+/// The tests in this file mention commands that do not exist.
 const THIS_FILE: &str = "mentions.rs";
 
 #[test]
@@ -194,7 +195,7 @@ fn every_command_that_is_named_exists() {
     }
 }
 
-/// Files that name released spellings on purpose.
+/// Files that intentionally use command spellings from earlier releases.
 const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
     // The list of aliases, and documents about earlier releases.
     "docs/guides/cli.md",
@@ -203,12 +204,12 @@ const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
     "docs/record",
     // Scripts extract the printed command, and a colleague may run it with an older client.
     "cli/common/src/invitation.rs",
-    // Texts that become part of the replicated state.
+    // These strings become part of the replicated state.
     "ca-server/backup/src/restore/denials/rules.rs",
     "ca-server/state/src/authorities/foreign_authorities.rs",
 ];
 
-/// Returns the first word that works but is missing from the help.
+/// Returns the first word that is accepted by the parser but hidden from the help.
 fn hidden_spelling<'a>(root: &clap::Command, words: &'a [String]) -> Option<&'a String> {
     let mut command = root;
     words.iter().find(|word| {

@@ -1,9 +1,9 @@
-//! The verbs that every resource supports, and the reasons for the exceptions.
+//! The standard resource verbs, and explanations for the resources that do not support all of them.
 
-/// The standard verbs, in the order in which the help lists them.
+/// The standard verbs, in the order they appear in the help.
 pub const VERBS: [&str; 5] = ["list", "show", "create", "update", "delete"];
 
-/// One line for each verb that a resource lacks. The explanation is shown to a user who tries the verb.
+/// Verbs that a resource does not support, one per line, with the explanation shown when a user tries to run them.
 pub const INAPPLICABLE: &str = "\
 agent create: an agent registers itself; `mintmark token create` prints the command that sets one up
 agent update: an agent's record comes from node attestation; use `mintmark agent ban` to block an agent
@@ -31,7 +31,7 @@ pub fn reason_for_absence(command: &str) -> Option<&'static str> {
     lines.find_map(|line| line.strip_prefix(command)?.strip_prefix(": "))
 }
 
-/// Returns the standard verb for a word that other tools use.
+/// Maps a verb used by other tools to its standard equivalent.
 pub fn standard_verb(word: &str) -> Option<&'static str> {
     match word {
         "ls" => Some("list"),

@@ -34,7 +34,7 @@ Examples:
 
 A grant lapses on its review date unless it is confirmed.")]
     Review(ReviewArgs),
-    /// Confirm grants, keeping them valid until their next review.
+    /// Confirm grants so that they remain valid until their next review.
     #[command(after_help = "\
 Examples:
   mintmark access confirm 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d
@@ -104,7 +104,7 @@ async fn review(args: &ReviewArgs, context: &Context) -> Result<(), Failure> {
 }
 
 const CONFIRMED: &str = "confirmed";
-/// Review state of a grant that expires, and therefore needs no review.
+/// Review state of a grant that has an expiry and therefore does not need to be reviewed.
 const ENDS: &str = "ends";
 
 fn review_state(grant: &Grant, now: Timestamp, within: Duration) -> &'static str {

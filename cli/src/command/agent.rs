@@ -85,7 +85,7 @@ need to be readmitted.
 Example:
   mintmark agent readmit aws_iid:123456789012/eu-west-1/i-0123456789abcdef0")]
     Readmit {
-        /// VM to readmit, as named in the attestation error in its agent's log.
+        /// VM to readmit, as shown in the attestation error in the agent's log.
         instance: String,
     },
     /// Delete agents whose SVIDs expired long ago.

@@ -1,7 +1,8 @@
-//! `mintmark apply` and `mintmark diff`: make the cluster match a set of YAML files.
+//! `mintmark apply` and `mintmark diff`: reconcile the cluster with a set of YAML files.
 //!
-//! `files` reads the configuration, and one module per kind validates it and adds changes to a `plan`. Only then does
-//! `execute` send anything, through the same RPCs as the imperative commands, so roles, the policy and approvals apply.
+//! `files` reads the configuration. Each object kind has a module that validates its section and adds changes to a
+//! `plan`. Once the plan is complete, `execute` sends the changes through the same RPCs as the imperative commands, so
+//! roles, the policy and approvals all apply.
 
 pub mod dump;
 mod entries;
@@ -35,7 +36,7 @@ use self::plan::{Plan, Target};
 /// Flags that select the desired configuration.
 #[derive(Debug, Args)]
 struct FilesArgs {
-    /// YAML or JSON file, directory of such files with its subdirectories, or - for standard input. Can be repeated.
+    /// YAML or JSON file, directory to read recursively, or - for standard input. Can be repeated.
     #[arg(
         short,
         long = "file",
@@ -46,11 +47,11 @@ struct FilesArgs {
     /// Positional form of --file.
     #[arg(value_name = "FILE|DIR", hide = true)]
     unflagged_files: Vec<PathBuf>,
-    /// Also delete the objects that the files' owner created and that are no longer in the files.
+    /// Also delete objects that were created under the same owner but are no longer in the files.
     #[arg(long)]
     prune: bool,
-    /// Maximum number of objects of each kind that --prune may delete (default: 10 or a quarter of those that the files
-    /// own, whichever is greater).
+    /// Maximum number of objects of each kind that --prune may delete (default: 10 or a quarter of the objects owned by
+    /// the files, whichever is greater).
     #[arg(long, value_name = "COUNT", requires = "prune")]
     prune_max: Option<usize>,
 }
@@ -92,7 +93,7 @@ pub async fn apply(args: ApplyArgs, context: &Context) -> Result<(), Failure> {
     if args.dry_run {
         return diff(DiffArgs { files: args.files }, context).await;
     }
-    // One pending change must not hold up the others, or a CI job.
+    // A change that is pending approval must not block the other changes or stall a CI job.
     let mut context = context.clone();
     context.client.args.approval.no_wait = true;
     let (mut plan, target) = Box::pin(make_plan(&args.files, &context)).await?;
@@ -133,7 +134,8 @@ async fn make_plan<'a>(
         channel,
         context,
     };
-    // Read before the objects: a request that is approved in between then shows in one of the two.
+    // Read the requests before the objects, so that a request approved between the two reads is visible in at least one
+    // of them.
     let requests = pending::open_requests(&target).await?;
     let mut plan = Plan::new(args.prune, args.prune_max);
     settings::plan(files.settings, &target, &mut plan).await?;
@@ -143,7 +145,7 @@ async fn make_plan<'a>(
         entries::plan(files.entries, !files.secrets.is_empty(), &target, &mut plan).await?;
     grants::plan(files.grants, &target, &mut plan).await?;
     secrets::plan(files.secrets, &entries, &target, &mut plan).await?;
-    // Last, so that a new policy does not deny the changes that come with it.
+    // Plan the policy last, so that a new policy cannot deny other changes in the same run.
     policy::plan(files.policies, &target, &mut plan).await?;
     // Deletions come last and in reverse order, so that nothing is deleted before the objects that refer to it.
     plan.changes

@@ -1,7 +1,7 @@
 //! `mintmark authenticator`: manages the WebAuthn authenticators used for approvals.
 //!
-//! The private key never leaves the authenticator. The browser only loads the cluster's page
-//! (`mintmark_pages`) and returns the assertion signed for this operator. Approving is in `request`.
+//! The private key never leaves the authenticator. The browser only loads the cluster's page (`mintmark_pages`) and
+//! returns the assertion signed for this operator. Approval itself is implemented in `request`.
 
 use std::time::Duration;
 
@@ -194,7 +194,7 @@ async fn approval_page(context: &Context) -> Result<String, Failure> {
     }
 }
 
-/// The error for a cluster with no approval page, which authenticators require.
+/// Builds the error returned when the cluster has no approval page, which is required to use authenticators.
 pub fn no_signing_page_error() -> Failure {
     let what = "this cluster has no approval page for authenticators";
     Failure::new("MM-3720", Exit::NotFound, what).with_next_step(

@@ -35,7 +35,7 @@ pub enum AuthorityCommand {
         after_help = "Examples:\n  mintmark authority list\n  mintmark authority list -o wide"
     )]
     List(ConsistencyArgs),
-    /// Prepare the next authority now. It becomes active when it is due and all verifiers trust it.
+    /// Prepare the next authority now. It is activated on schedule, once all verifiers trust it.
     #[command(after_help = "Example:\n  mintmark authority prepare x509")]
     Prepare {
         /// Kind of authority to prepare.
@@ -323,7 +323,7 @@ fn after_revoke(authority: &state::Authority) -> String {
             .to_owned();
     }
     if !authority.upstream_chain.is_empty() {
-        // The upstream may have issued the certificate for longer than the cluster uses it.
+        // The certificate issued by the upstream CA may remain valid after the cluster stops using it.
         let end = CaCertificate::parse(&authority.certificate).map_or(
             Timestamp::from_unix_millis(authority.not_after_ms),
             |certificate| certificate.validity().not_after,

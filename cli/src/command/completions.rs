@@ -30,8 +30,8 @@ pub fn script(shell: Shell, command: &Command) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// Copies the commands and flags that the help lists. The generators would also offer the hidden ones, and clap cannot
-/// remove them from a command.
+/// Copies a command without its hidden subcommands and flags. The completion generators would otherwise include them,
+/// and clap provides no way to remove them from a command.
 fn without_hidden(command: &Command) -> Command {
     let args = command.get_arguments();
     let args = Vec::from_iter(args.filter(|arg| !arg.is_hide_set() || arg.is_positional()));
@@ -41,7 +41,7 @@ fn without_hidden(command: &Command) -> Command {
         ArgGroup::new(group.get_id().clone()).args(members.cloned())
     });
     let subcommands = command.get_subcommands().filter(|one| !one.is_hide_set());
-    // Clap takes only static names, and the process exits after printing the script.
+    // Clap requires static names. Leaking is harmless, because the process exits after printing the script.
     let name: &'static str = command.get_name().to_owned().leak();
     Command::new(name)
         .about(command.get_about().cloned().unwrap_or_default())

@@ -38,8 +38,8 @@ Example:
         /// When the delegation expires, such as 2h (default: when your session ends).
         #[arg(long = "expires-at", alias = "until", value_name = "TIME")]
         until: Option<EndTime>,
-        /// Delegate only to this entry of the workload. Can be repeated (default: its current entries, excluding
-        /// temporary ones if it has others).
+        /// Delegate only to this entry of the workload. Can be repeated (default: all of its current entries, excluding
+        /// temporary entries unless it has no others).
         #[arg(long = "entry-id", alias = "entry", value_name = "ENTRY_ID")]
         entry_ids: Vec<String>,
     },

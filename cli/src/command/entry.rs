@@ -120,7 +120,7 @@ Examples:
     /// Delete entries. Agents drop their SVIDs within a second.
     #[command(after_help = "Example:\n  mintmark entry delete 6f1c… 90ab…")]
     Delete {
-        /// Entry IDs, prefixes or suffixes of them, or SPIFFE IDs that match exactly one entry.
+        /// Entry IDs, ID prefixes or suffixes, or SPIFFE IDs that match exactly one entry.
         #[arg(required = true)]
         ids: Vec<String>,
     },
@@ -165,10 +165,10 @@ pub struct FieldArgs {
     /// Allow this identity to administer the cluster. Use `--admin=false` to revoke this right.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     admin: Option<bool>,
-    /// Set SPIRE's downstream flag. Only admins can change such an entry, and it is not served to brokers.
+    /// Set SPIRE's downstream flag. Downstream entries can be changed only by admins, and are not served to brokers.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     downstream: Option<bool>,
-    /// Set SPIRE's store-SVID flag. Mintmark agents do not serve such an SVID to any workload.
+    /// Set SPIRE's store-SVID flag. Mintmark agents do not serve the entry's SVID to any workload.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     store_svid: Option<bool>,
 }
@@ -448,7 +448,7 @@ async fn delete(
     for id in ids {
         whole.push(resolve_entry_id(client, id).await?);
     }
-    // Join token aliases listed among other entries were probably included by accident.
+    // When several entries are given, skip any join token aliases, since they were probably included by accident.
     let (kept, ids) = match whole.len() {
         1 => (Vec::new(), whole),
         _ => whole.into_iter().partition(|id| is_join_token_alias(id)),

@@ -7,7 +7,7 @@ use mintmark_client::consistency::ConsistencyArgs;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
 
-/// The most items of one kind that a server returns.
+/// Maximum number of items of each kind that a server returns.
 const LIMIT_MAX: u32 = 1_000;
 
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub struct ExpiringArgs {
 pub async fn run(args: ExpiringArgs, context: &Context) -> Result<(), Failure> {
     let channel = context.args.connect_server(&context.host).await?;
     let consistency = args.consistency.consistency;
-    // One more item shows whether the list is complete.
+    // Request one extra item to detect whether the list is truncated.
     let found = list_expiring(&channel, args.limit + 1, consistency, context.now()).await?;
     let limit = args.limit as usize;
     context.output.print_records(

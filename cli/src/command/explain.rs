@@ -1,5 +1,5 @@
-//! `mintmark explain`: shows a process's selectors, the entries that match, and what is missing for near matches.
-//! `access` shows who can obtain an identity or a secret.
+//! `mintmark explain`: shows a process's selectors, the matching entries, and why other entries narrowly failed to
+//! match. `access` shows who can obtain an identity or a secret.
 
 mod access;
 
@@ -44,10 +44,10 @@ pub struct ExplainArgs {
     /// Explain the identities of a process with this selector, on any node. Repeat for each of its selectors.
     #[arg(long = "selector", group = "target", value_name = "KIND:VALUE", value_parser = Selector::parse)]
     selectors: Vec<Selector>,
-    /// Show who can obtain a SPIFFE ID, by which path, and which privileges it leads to.
+    /// Show who can obtain a SPIFFE ID, how they can obtain it, and which privileges it confers.
     #[arg(long, group = "target", value_name = "SPIFFE_ID")]
     who_can_obtain: Option<SpiffeId>,
-    /// Show who can obtain a secret, and by which path.
+    /// Show who can obtain a secret, and how.
     #[arg(long, group = "target", value_name = "NAME")]
     secret: Option<SecretName>,
 }

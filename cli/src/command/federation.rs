@@ -1,7 +1,7 @@
 //! `mintmark federation`: manages the foreign trust domains whose identities local workloads can verify.
 //!
-//! Everything that one side needs from the other is in the single line printed by `invite`. Entries
-//! (`mintmark entry`) determine which workloads receive a bundle.
+//! `invite` prints a single line with all the information that the other trust domain needs. Entries (`mintmark entry`)
+//! determine which workloads receive a bundle.
 
 pub mod accept;
 mod document;
@@ -78,7 +78,7 @@ Example:
         /// Trust domain name.
         trust_domain: TrustDomain,
     },
-    /// Delete a federation. Workloads lose the bundle immediately.
+    /// Delete a federation. The bundle is removed from workloads immediately.
     #[command(after_help = "\
 Entries may still refer to the trust domain. The partner keeps trusting this cluster until it deletes its own federation.
 
@@ -182,7 +182,7 @@ async fn find(
     suggest_if_unknown(found, trust_domain, channel).await
 }
 
-/// Suggests a federated trust domain if `result` reports that this one does not exist.
+/// Suggests another federated trust domain if `result` indicates that the requested trust domain does not exist.
 pub async fn suggest_if_unknown<T>(
     result: Result<T, Failure>,
     trust_domain: &TrustDomain,
@@ -197,8 +197,8 @@ pub async fn suggest_if_unknown<T>(
     }
 }
 
-/// Shows a federation after a change, and warns about keys that workloads do not receive. `warnings` are already
-/// printed.
+/// Shows a federation after a change, and warns about keys that are not delivered to workloads. The caller has already
+/// printed `warnings`.
 async fn show_change(
     channel: Channel,
     trust_domain: &TrustDomain,

@@ -59,7 +59,7 @@ pub struct EnableArgs {
     /// Selector that the first admin must match, such as oidc:group:platform-admins. Repeat to require several.
     #[arg(long, value_name = "SELECTOR", required = true)]
     who: Vec<Selector>,
-    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
+    /// Deadline for confirming the grant before it lapses, as a date or a duration such as 90d.
     #[arg(long, value_name = "TIME")]
     review_by: Option<EndTime>,
 }
@@ -72,14 +72,14 @@ pub struct ApprovalsArgs {
     /// Instead of requiring approval, delay critical actions by this long so that they can be cancelled.
     #[arg(long, value_name = "DURATION", conflicts_with = "require")]
     delay: Option<Seconds>,
-    /// Disallow --emergency, which performs an action first and has it confirmed afterwards.
+    /// Disallow --emergency, which runs an action immediately with after-the-fact approval.
     #[arg(long)]
     no_emergencies: bool,
     /// Accept approvals only from WebAuthn authenticators that verify the user with a PIN or biometrics.
     #[arg(long, requires = "require")]
     authenticators: bool,
-    /// URL at which browsers reach the servers' approval page. Authenticators are bound to its host name, so changing
-    /// the name requires registering them all again.
+    /// Browser-facing URL of the approval page. Authenticators are bound to its host name and must all be re-registered
+    /// if the host name changes.
     #[arg(long, value_name = "URL")]
     page: Option<String>,
     /// Disable approvals.
@@ -132,7 +132,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     if is_changed || args.page.is_some() {
         let rule = match is_changed {
             true => (!args.off).then_some(rule),
-            // Setting only the page keeps the current rule.
+            // If only the page URL is given, keep the current rule.
             false => {
                 let asked = client.get_rule(GetRuleRequest {});
                 send_request("read the approval rule", asked).await?.rule
@@ -167,7 +167,7 @@ async fn approvals(args: &ApprovalsArgs, context: &Context) -> Result<(), Failur
     context.output.print_record(&record.and_lines(advice))
 }
 
-/// Returns advice if there are too few possible approvers. The requester does not count as one.
+/// Returns a hint if there are too few eligible approvers, not counting the requester.
 fn missing_approvers(
     rule: &ApprovalRule,
     possible_approvers: u32,

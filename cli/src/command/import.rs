@@ -1,8 +1,8 @@
 //! `mintmark import`: imports registrations from another system.
 //!
 //! Existing entries and federations are never modified, so the command is idempotent. Every skipped record is reported
-//! with a reason. `source` reads from SPIRE, `skip_reasons` decides which entries can be imported, and `authorities`
-//! maintains mutual trust.
+//! with a reason. `source` reads from SPIRE, `skip_reasons` determines which entries can be imported, and `authorities`
+//! keeps the two trust bundles in sync.
 
 mod authorities;
 mod importer;
@@ -69,7 +69,7 @@ pub struct SpireArgs {
     /// User ID that the SPIRE server runs as (default: root or the current user).
     #[arg(long, value_name = "UID", conflicts_with = "files")]
     spire_uid: Option<u32>,
-    /// Also import admin entries, and entries that lead to a role or a secret in this cluster.
+    /// Also import admin entries, and entries that grant access to a role or secret in this cluster.
     #[arg(long)]
     allow_roles: bool,
     /// Import only this kind of record. Can be repeated.
@@ -133,7 +133,7 @@ pub async fn run(command: ImportCommand, context: &Context) -> Result<(), Failur
         let done = importer.authorities(&own, theirs, spire, &mut report);
         failure = Box::pin(done).await.err();
     }
-    // A failed step ends the import, but the report still shows what was done before it.
+    // A failed step aborts the import, but the report still lists the steps that completed.
     let domain = &own.trust_domain;
     if failure.is_none() && takes(RecordKind::Federations) {
         let done = importer.federations(domain, &records, &mut report);

@@ -32,13 +32,13 @@ use tonic::transport::Channel;
 use self::document::describe;
 use super::audit::{IncidentExport, export_incident};
 
-/// How long before detection the evidence starts by default.
+/// Default length of the period before detection that is included in the evidence.
 const EVIDENCE_LOOKBACK: Duration = Duration::from_hours(24);
 
 /// Subcommands of `mintmark incident`.
 #[derive(Debug, Subcommand)]
 pub enum IncidentCommand {
-    /// Open an incident. Notification deadlines count from the time of detection.
+    /// Open an incident. Notification deadlines are calculated from the time of detection.
     #[command(after_help = "\
 Duties:
   gdpr      notify the data protection authority within 72 hours (Article 33)
@@ -92,7 +92,7 @@ Examples:
         #[arg(value_name = "TEXT", default_value = "")]
         text: String,
     },
-    /// Export an incident and the audit events of its period, with proofs, to an archive.
+    /// Export an incident to an archive, with the audit events and proofs for the incident period.
     #[command(after_help = "\
 Examples:
   mintmark incident export 3 incident-3.tar
@@ -134,7 +134,7 @@ pub struct ExportArgs {
     config: Option<PathBuf>,
 }
 
-/// A notification duty, each with its own deadline.
+/// A notification duty. Each duty has its own deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DutyArg {
     Gdpr,
@@ -355,7 +355,8 @@ async fn find(client: &mut ComplianceClient<Channel>, number: u64) -> Result<Inc
     })
 }
 
-/// Exports the evidence, after recording the incident document's hash in the log so that it can be verified too.
+/// Exports the evidence. The incident document's hash is first recorded in the audit log, so that the document can also
+/// be verified.
 async fn export(
     args: ExportArgs,
     incident: &Incident,

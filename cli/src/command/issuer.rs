@@ -18,10 +18,10 @@ use mintmark_proto::mintmark::exchange::v1::exchange_client::ExchangeClient;
 use serde::Deserialize;
 use tonic::transport::Channel;
 
-/// The default GitHub issuer. An enterprise can have its own.
+/// The default GitHub issuer. An enterprise can have a separate issuer.
 const GITHUB: &str = "https://token.actions.githubusercontent.com";
 const GITLAB: &str = "https://gitlab.com";
-/// The claim that identifies the holder in every token.
+/// The claim that identifies the token's holder. It is present in every token.
 const SUBJECT: &str = "sub";
 
 /// Subcommands of `mintmark issuer`.
@@ -43,7 +43,7 @@ Examples:
     /// List issuers.
     #[command(after_help = "Example:\n  mintmark issuer list")]
     List,
-    /// Delete an issuer and stop accepting its tokens. SVIDs already issued for them expire within an hour.
+    /// Delete an issuer and stop accepting its tokens. SVIDs already issued for those tokens expire within an hour.
     #[command(after_help = "Example:\n  mintmark issuer delete github")]
     #[command(name = "delete", alias = "remove")]
     Remove {
@@ -90,17 +90,17 @@ pub struct AddArgs {
     /// Platform that issues the tokens (default: inferred from the name).
     #[arg(long, value_enum)]
     platform: Option<PlatformArg>,
-    /// Issuer URL, exactly as in the `iss` claim of its tokens (default: that of github.com or gitlab.com).
+    /// Issuer URL, exactly as it appears in the `iss` claim (default: the issuer URL for github.com or gitlab.com).
     #[arg(long)]
     url: Option<String>,
-    /// The only audience that tokens may have (default: mintmark:TRUST-DOMAIN).
+    /// Required token audience. No other audience is allowed (default: mintmark:TRUST-DOMAIN).
     #[arg(long, value_name = "AUDIENCE")]
     audience: Option<String>,
     /// JWK Set file with the issuer's keys, if the servers cannot fetch them from the issuer.
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
-    /// Claim that identifies a token's owner, for platform `other`. Entries must have a selector for one such claim
-    /// (default: sub). Can be repeated.
+    /// Claim that identifies a token's owner, for platform `other`. Each entry must select on at least one owner claim.
+    /// Can be repeated (default: sub).
     #[arg(long, value_name = "CLAIM")]
     owner_claim: Vec<String>,
     /// Additional claim that entries can select on, for platform `other`. Can be repeated.
@@ -111,7 +111,7 @@ pub struct AddArgs {
     replace: bool,
 }
 
-/// An issuer as flags or a file of `mintmark apply` describe it.
+/// An issuer definition, from flags or from a `mintmark apply` file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuerDocument {
@@ -233,7 +233,7 @@ pub fn issuer_warnings(issuer: &wire::TokenIssuer) -> Vec<String> {
     warnings
 }
 
-/// Returns the issuer that GitHub or GitLab documents for the host of this URL.
+/// Returns the issuer URL that is expected for this host, according to the GitHub or GitLab documentation.
 fn expected_url(issuer: &wire::TokenIssuer) -> Option<String> {
     let url = issuer
         .url

@@ -47,7 +47,7 @@ Examples:
         /// Key ID or label, from `mintmark key list`.
         #[arg(value_name = "ID")]
         id: String,
-        /// How long the old secret remains valid, at most until it expires. Use 0 to invalidate it immediately.
+        /// How long the old secret remains valid, capped at its expiry. Use 0 to invalidate it immediately.
         #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = overlap)]
         overlap: u64,
         #[command(flatten)]

@@ -44,7 +44,7 @@ Examples:
         #[command(flatten)]
         servers: ServerAddresses,
     },
-    /// Disconnect a cluster, evict its agents, and delete the entries of its custom resources.
+    /// Disconnect a cluster, evict its agents, and delete the entries created from its custom resources.
     #[command(after_help = "Example:\n  mintmark kubernetes delete east")]
     Delete {
         /// Name of the cluster.
@@ -84,7 +84,7 @@ pub struct ConnectArgs {
     /// Sign Pod Certificates under this name, such as example.org/spiffe. Requires Kubernetes 1.37.
     #[arg(long, value_name = "NAME")]
     signer_name: Option<String>,
-    /// Handle only custom resources of this class (default: those without a class).
+    /// Handle only custom resources of this class (default: resources without a class).
     #[arg(long, value_name = "CLASS")]
     class_name: Option<String>,
     /// DNS domain of the cluster's services (default: cluster.local).
@@ -100,7 +100,7 @@ pub struct ConnectArgs {
 /// The addresses in the printed Helm command.
 #[derive(Debug, Args)]
 pub struct ServerAddresses {
-    /// Address at which the agents reach the servers, such as a load balancer. Can be repeated (default: the advertised
+    /// Server address for agents to connect to, such as a load balancer. Can be repeated (default: the advertised
     /// addresses).
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = Address::parse)]
     server_address: Vec<Address>,
@@ -254,7 +254,8 @@ async fn connect(
             )));
         }
         known => {
-            // Narrowing an assignment can be urgent, and needs no Helm command.
+            // Require server addresses only for a new cluster. Narrowing an existing assignment can be urgent and does
+            // not need the Helm command.
             if known.is_none() {
                 args.servers.resolve(&listed)?;
             }

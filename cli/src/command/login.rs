@@ -1,7 +1,7 @@
 //! `mintmark login`, `logout` and `whoami`: manage the operator SVID used for remote administration.
 //!
-//! The private key is generated locally and never leaves this machine. The ID token is bound to it, so a stolen token
-//! is useless. [`SignInSession`] renews the SVID.
+//! The private key is generated locally and never leaves this machine. The ID token is bound to the key, so a stolen
+//! token cannot be used. [`SignInSession`] renews the SVID.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -351,7 +351,7 @@ pub async fn whoami(context: &Context) -> Result<(), Failure> {
     let no_roles = if me.selectors.is_empty() {
         "none: an admin can grant you one with `mintmark grant create`"
     } else {
-        // An operator has a single session, and only that session has roles.
+        // An operator can have only one session at a time, and roles apply only to that session.
         "none. Signing in elsewhere ends this session: if you did, run `mintmark login`. Otherwise an admin can \
          grant you a role with `mintmark grant create`"
     };

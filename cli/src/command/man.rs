@@ -28,7 +28,7 @@ pub fn run(args: &ManArgs, command: clap::Command, context: &Context) -> Result<
     Ok(())
 }
 
-/// Renders a page for each command that the help lists, keyed by file name.
+/// Renders a man page for each command listed in the help, keyed by file name.
 pub fn pages(root: clap::Command) -> std::io::Result<BTreeMap<String, String>> {
     let mut root = root.disable_help_subcommand(true);
     root.build();

@@ -1,4 +1,4 @@
-//! `mintmark oidc`: prints the configuration that makes external services trust JWT-SVIDs.
+//! `mintmark oidc`: prints the configuration that external services need in order to trust JWT-SVIDs.
 //!
 //! The command is read-only, and its output is generated from the running cluster, ready to paste. The templates are in
 //! `relying_parties`. `mintmark doctor` checks whether services can fetch the keys.
@@ -30,7 +30,7 @@ use super::entry::requests;
 /// Subcommands of `mintmark oidc`.
 #[derive(Debug, Subcommand)]
 pub enum OidcCommand {
-    /// Print the commands or configuration that make an external service trust an identity.
+    /// Print the commands or configuration needed for an external service to trust an identity.
     #[command(after_help = "\
 First configure an issuer URL and serve its discovery documents. See docs/guides/tokens.md.
 
@@ -108,7 +108,8 @@ pub async fn run(command: OidcCommand, context: &Context) -> Result<(), Failure>
     })
 }
 
-/// Returns a warning if no entry has this ID. A caller who may not list entries still gets the configuration.
+/// Returns a warning if no entry has this ID. The configuration is still printed if the caller lacks permission to list
+/// entries.
 async fn missing_entry_warning(id: &SpiffeId, channel: Channel) -> Option<String> {
     let request = ListEntriesRequest {
         filter: Some(list_entries_request::Filter {

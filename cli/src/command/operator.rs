@@ -39,7 +39,7 @@ Example:
         #[arg(value_name = "OPERATOR_ID")]
         id: String,
     },
-    /// Erase the name that the identity provider supplied for an operator, leaving only their ID in the audit log.
+    /// Erase an operator's name, as supplied by the identity provider, leaving only their ID in the audit log.
     #[command(
         after_help = "Example:\n  mintmark operator erase-name 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d"
     )]

@@ -1,7 +1,7 @@
 //! `mintmark policy`: manages the site policy that denies remote actions or requires approval for them.
 //!
-//! A policy can be tested against past events before it is set, and testing changes nothing. `rego` evaluates policies,
-//! `review` finds mistakes in new ones, and servers decide when to consult them.
+//! A policy can be tested against past events before it is set, without side effects. `rego` evaluates policies and
+//! `review` checks new policies for mistakes. The servers determine when a policy is evaluated.
 
 mod builtins;
 mod glob;
@@ -39,7 +39,7 @@ use tonic::{Code, Response};
 /// Limits on evaluating a policy: memory in bytes and CPU time in seconds.
 const MEMORY_MAX: u64 = 256 * 1024 * 1024;
 const SECONDS_MAX: u64 = 2;
-/// Number of events evaluated under one set of limits when a policy is tested.
+/// Number of events per batch when testing a policy. The resource limits apply to each batch.
 const BATCH: usize = 100;
 /// Maximum size of a query to the evaluator process.
 const QUESTION_MAX: u64 = 8 * 1024 * 1024;
@@ -50,7 +50,7 @@ pub enum PolicyCommand {
     /// Print the policy.
     #[command(after_help = "Example:\n  mintmark policy show > policy.rego")]
     Show,
-    /// Test a policy against past admin and operator actions, and list those it would have denied.
+    /// Test a policy against past admin and operator actions, and list the actions that it would have denied.
     #[command(after_help = "\
 This is a dry run: the policy is not installed.
 
@@ -58,7 +58,7 @@ Examples:
   mintmark policy try policy.rego
   mintmark policy try policy.rego --since 30d")]
     Try(TryArgs),
-    /// Install a policy, replacing any current one.
+    /// Install a policy, replacing the current policy if there is one.
     #[command(after_help = "\
 The policy is a Rego module in the package `mintmark`. Its `deny` rule denies actions, and its `approvals` rule requires
 approval for them. A policy cannot grant permissions. It never denies revoking access, or any action over a server's admin
@@ -110,7 +110,7 @@ pub async fn run(command: PolicyCommand, context: &Context) -> Result<(), Failur
 
 async fn set(file: &Path, context: &Context) -> Result<(), Failure> {
     let (text, name) = (read_policy(file, context)?, file.display().to_string());
-    // Servers of every release reject a policy that cannot be loaded, so that error is left to them.
+    // Ignore load errors here, because all server releases reject a policy that cannot be loaded.
     let review = review(&text, &name).await.unwrap_or_default();
     accept(&review, &name, context).await?;
     change(text, review.warnings, context).await
@@ -152,14 +152,14 @@ pub async fn review(policy: &str, name: &str) -> Result<PolicyReview, Failure> {
     Ok(review)
 }
 
-/// Rejects a policy that this cluster cannot use. Servers of release 0.3 do not check this themselves.
+/// Rejects a policy that this cluster cannot use. Servers running release 0.3 do not perform this check.
 pub async fn accept(review: &PolicyReview, name: &str, context: &Context) -> Result<(), Failure> {
     let mut format = FORMAT_NEWEST;
     if review.errors.is_empty() && !review.newer_calls.is_empty() {
         let mut client = ClusterClient::new(context.args.connect_server(&context.host).await?);
         let asked = async {
             match client.get_status(GetStatusRequest {}).await {
-                // Callers with a scope cannot read the status. They can try a policy, but not set it.
+                // Scoped callers cannot read the status. They can test a policy but cannot set one.
                 Err(status) if status.code() == Code::PermissionDenied => {
                     Ok(Response::new(FORMAT_NEWEST))
                 }
@@ -174,7 +174,7 @@ pub async fn accept(review: &PolicyReview, name: &str, context: &Context) -> Res
     }
 }
 
-/// Returns the cluster's policy, whose text is empty if there is none.
+/// Returns the cluster's policy. The text is empty if no policy is set.
 pub async fn fetch(context: &Context) -> Result<wire::Policy, Failure> {
     let mut client = connect_approvals(context).await?;
     let asked = client.get_policy(wire::GetPolicyRequest {});

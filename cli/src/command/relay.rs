@@ -21,7 +21,7 @@ pub struct RelayArgs {
     socket: PathBuf,
 }
 
-/// Relays until the daemon closes the connection, which it does after the input ends.
+/// Relays data until the daemon closes the connection. The daemon does so once the input reaches EOF.
 pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     let RelayArgs { socket } = args;
     let failed = |error: &std::io::Error| {
@@ -44,7 +44,7 @@ pub async fn run(args: RelayArgs, context: &Context) -> Result<(), Failure> {
     greeted.map_err(|error| failed(&error))?;
     let (mut from_daemon, mut to_daemon) = split(daemon);
     let asking = async {
-        // Leave connection errors to the protocol endpoints.
+        // Ignore connection errors, which are handled by the protocol endpoints.
         let _ = copy(&mut input, &mut to_daemon).await;
         let _ = to_daemon.shutdown().await;
         std::future::pending().await

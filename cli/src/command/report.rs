@@ -81,7 +81,7 @@ pub struct ReportArgs {
     /// Start of the reporting period, such as 90d, 2027-01-31 or 2027-01-31T18:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "90d")]
     since: DateOrAge,
-    /// End of the reporting period, exclusive: 2027-04-01 ends with March 31 (default: now).
+    /// End of the reporting period, exclusive. For example, 2027-04-01 makes March 31 the last day (default: now).
     #[arg(long, value_name = "TIME")]
     until: Option<DateOrAge>,
 }

@@ -235,7 +235,7 @@ async fn approve(args: &ApproveArgs, context: &Context) -> Result<(), Failure> {
     show(&answer?, context).await
 }
 
-/// Waits for approval with an authenticator on the cluster's page.
+/// Waits for the user to approve the request with an authenticator on the cluster's approval page.
 async fn approve_in_browser(
     page: &str,
     request: &ActionRequest,
@@ -272,7 +272,7 @@ async fn approve_in_browser(
     })
 }
 
-/// Builds the statement that an approval of this request signs.
+/// Builds the statement that is signed to approve this request.
 fn statement<'a>(
     request: &'a ActionRequest,
     cluster: &'a wire::ActionContext,

@@ -70,7 +70,7 @@ Examples:
     Get {
         /// Secret name.
         name: SecretName,
-        /// Print only the value. A pipe or file receives exactly the stored bytes.
+        /// Print only the value. When piped or redirected, the output is exactly the stored bytes.
         #[arg(long)]
         value: bool,
     },
@@ -133,7 +133,7 @@ pub struct SecretDetailsArgs {
 }
 
 impl SecretDetailsArgs {
-    /// Catches `secret update NAME < FILE`, which stores a value in other tools.
+    /// Detects `secret update NAME < FILE`, which users may try because other tools use this form to store a value.
     fn check_change(&self) -> Result<(), Failure> {
         let rotate = "`mintmark secret rotate NAME < FILE`";
         if self.owner.is_none() && self.rotate_every.is_none() {
@@ -193,7 +193,7 @@ pub async fn run(command: SecretCommand, context: &Context) -> Result<(), Failur
     execute(command, context).await.map_err(with_secret_advice)
 }
 
-/// Replaces the general advice for a missing or duplicate resource, which does not mention secrets.
+/// Replaces the generic hint for a missing or duplicate resource with a secret-specific hint.
 fn with_secret_advice(failure: Failure) -> Failure {
     match find_error_code(failure.reason()) {
         Some("MM-1203") => failure.with_next_step(

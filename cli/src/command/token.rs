@@ -35,7 +35,7 @@ Examples:
   TOKEN=$(mintmark token create -o json | jq -r .token)")]
     #[command(name = "create", alias = "generate")]
     Generate {
-        /// Node alias: a fixed ID for the node, which entries can name as their parent.
+        /// Node alias: a fixed ID for the node, which entries can use as their parent.
         #[arg(long)]
         spiffe_id: Option<String>,
         /// Token TTL.
@@ -53,11 +53,11 @@ Examples:
         /// Token TTL.
         #[arg(long, default_value = "10m", value_name = "DURATION")]
         ttl: Seconds,
-        /// Admit a server that serves agents and signs, but never votes, so that the quorum stays the same.
+        /// Add a non-voting server, which serves agents and signs but does not affect the quorum.
         #[arg(long)]
         non_voter: bool,
     },
-    /// List unexpired join tokens of agents and servers. Their secret values are never shown.
+    /// List unexpired agent and server join tokens. Token values are never shown.
     #[command(after_help = "Examples:\n  mintmark token list\n  mintmark token list -o json")]
     List,
     /// Revoke unused join tokens.
@@ -83,7 +83,7 @@ Examples:
     },
 }
 
-/// The part of an agent's configuration that lets it join.
+/// The agent configuration settings required to join the cluster.
 #[derive(Serialize)]
 struct AgentJoinConfig {
     trust_domain: String,
@@ -111,7 +111,7 @@ impl AgentJoinConfig {
         self.join_token.is_none() || std::io::stdout().is_terminal()
     }
 
-    /// Prints the configuration as a note. Programs read the same values from the structured output.
+    /// Prints the configuration as a note. Scripts can read the same values from the structured output.
     fn print(&self) {
         if let Ok(lines) = toml::to_string(self) {
             print_note(&format!("\nFor the agent's configuration:\n\n{lines}"));
@@ -181,7 +181,7 @@ fn is_of_dev_agent(path: &std::path::Path, context: &Context) -> bool {
     site.is_some_and(|site| site.layout.join_token_path(AGENT_NAME) == path)
 }
 
-/// An older server ignores the flag. Its token would admit a voter, so it is discarded.
+/// Older servers ignore the flag and return a token that would admit a voter, so the token is discarded.
 fn non_voters_unsupported() -> Failure {
     let why = format!(
         "{}: this server's release does not support non-voting servers",

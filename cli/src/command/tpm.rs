@@ -110,7 +110,7 @@ fn parse_file(text: &str) -> Result<Vec<wire::TpmEnrolment>, String> {
     let mut line_of_hash = BTreeMap::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.split('#').next().unwrap_or_default();
-        // Joining files leaves their byte order marks at the start of lines.
+        // Concatenated files can have byte order marks at the start of a line.
         let words = line.split(|c: char| c.is_whitespace() || matches!(c, ',' | '\u{feff}'));
         let (hash, name) = match words.filter(|word| !word.is_empty()).collect::<Vec<_>>()[..] {
             [] => continue,
@@ -123,7 +123,7 @@ fn parse_file(text: &str) -> Result<Vec<wire::TpmEnrolment>, String> {
             }
         };
         let ek_sha256 = parse_hash(hash).map_err(|reason| format!("line {number}: {reason}"))?;
-        // Two machines with one key are clones of a virtual TPM, and would keep replacing each other's agent.
+        // A duplicate key indicates a cloned virtual TPM. The two machines would keep replacing each other's agent.
         if let Some(first) = line_of_hash.insert(ek_sha256.clone(), number) {
             return Err(format!("lines {first} and {number} have the same hash"));
         }
@@ -168,7 +168,7 @@ async fn list(client: &mut NodesClient<Channel>) -> Result<Vec<wire::TpmEnrolmen
     }
 }
 
-/// Returns the hash of the only enrolment that `input` refers to.
+/// Resolves `input` to the hash of exactly one enrolment.
 async fn resolve(client: &mut NodesClient<Channel>, input: &str) -> Result<Vec<u8>, Failure> {
     if let Ok(hash) = parse_hash(input) {
         return Ok(hash);

@@ -16,7 +16,7 @@ pub fn run(context: &Context) -> Result<(), Failure> {
         "version": env!("CARGO_PKG_VERSION") => label("version");
         "profile": profile => label("profile");
         "target": format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS) => label("target");
-        // Both are false in every release, and kept for compatibility.
+        // Both fields are always false in release builds, and are kept for compatibility.
         "failpoints": false;
         "mutations": false;
         "agent_protocol": "mintmark.agent.v1" => label("agent protocol");

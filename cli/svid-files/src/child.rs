@@ -1,7 +1,8 @@
-//! Runs the command of `run`, `exchange` and `dev --exec` as if it had been started directly.
+//! Runs the child command for `run`, `exchange` and `dev --exec` as if it had been started directly.
 //!
 //! The command stays in this process's group, so that pipelines, terminals and group signals work as usual. This
-//! process forwards the signals that only it received, stops when the command stops, and exits as the command did.
+//! process forwards signals that did not also reach the command, stops when the command stops, and exits with the
+//! command's status.
 
 mod inherited;
 mod signals;
@@ -30,15 +31,17 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the exit code, or ends this process with the signal that killed the command. Call it after all cleanup.
+    /// Returns the exit code, or terminates this process with the signal that killed the command. Must be called after
+    /// all cleanup.
     ///
-    /// An exit code of 128 + n is not equivalent: a shell leaves a loop only if Ctrl-C killed the job, and systemd
-    /// counts death by `SIGTERM` as a clean stop. That code is the fallback for process 1, which cannot kill itself.
+    /// Exiting with 128 + n is not equivalent: a shell breaks out of a loop only if Ctrl-C killed the job, and systemd
+    /// treats termination by `SIGTERM` as a clean stop. That exit code is used only as a fallback for PID 1, which
+    /// cannot kill itself.
     pub fn finish(self) -> u8 {
         match self {
             Self::Exited(code) => code,
             Self::Killed(signal) => {
-                // A core dump would contain secrets, and could overwrite the command's.
+                // A core dump would contain secrets, and could overwrite the command's own core dump.
                 disable_dumps_and_ptrace();
                 raise_default(signal);
                 u8::try_from(signal.saturating_add(128)).unwrap_or(u8::MAX)
@@ -65,8 +68,9 @@ pub fn exec(mut command: Command, disk: &dyn Disk) -> Outcome {
     Outcome::Exited(start_failure::report(command.get_program(), &error, disk))
 }
 
-/// The parent of a command. No signal that can be caught ends this process while the value exists, so create it before
-/// writing the command's files, and drop it after removing them. Signals that arrive early are forwarded later.
+/// Supervises a child command. While this value exists, no catchable signal terminates the process. Create it before
+/// writing the command's files, and drop it after removing them. Signals received before the command starts are
+/// forwarded later.
 pub struct Supervisor(CaughtSignals);
 
 impl Supervisor {
@@ -87,7 +91,7 @@ impl Supervisor {
         };
         self.0.command_started();
         release_input_and_output();
-        // `top` answers Ctrl-Z with `SIGSTOP`. The two events can be noticed in either order.
+        // `top` handles Ctrl-Z by raising `SIGSTOP`. The two events can be observed in either order.
         let (mut is_suspending, mut is_paused) = (false, false);
         loop {
             let received = self.0.next().await.map_err(cannot_supervise)?;
@@ -99,7 +103,7 @@ impl Supervisor {
                 libc::SIGCONT => (is_suspending, is_paused) = (false, false),
                 _ => {}
             }
-            // Not only after `SIGCHLD`, which is lost if a flood of signals fills the queue.
+            // Check on every iteration, because `SIGCHLD` is lost if a flood of signals fills the queue.
             while let Some(status) = next_status(child).map_err(cannot_supervise)? {
                 if let Some(code) = status.code() {
                     return Ok(Outcome::Exited(u8::try_from(code).unwrap_or(u8::MAX)));
@@ -121,7 +125,7 @@ fn cannot_supervise(error: io::Error) -> Failure {
     Failure::new("MM-3000", Exit::Failure, "cannot supervise the command").with_cause(&error)
 }
 
-/// Returns the command's status if it has exited or stopped. In process 1, also reaps the orphans that it adopted.
+/// Returns the command's status if it has exited or stopped. When running as PID 1, also reaps orphaned processes.
 #[expect(
     unsafe_code,
     reason = "nix's `waitpid` loses the status of a process that a real-time signal killed"
@@ -143,10 +147,11 @@ fn next_status(child: Pid) -> io::Result<Option<ExitStatus>> {
     }
 }
 
-/// Stops this process, so that the shell sees a stopped job, and returns true if it did.
+/// Stops this process so that the shell sees a stopped job. Returns true if the process was stopped.
 ///
-/// `SIGSTOP` counts only after Ctrl-Z or from an interactive shell. Otherwise it comes from a tool such as a profiler,
-/// which would later continue only the command, and its secret files would then outlive a revocation.
+/// `SIGSTOP` is propagated only if it follows Ctrl-Z or comes from an interactive shell. In other cases the sender is a
+/// tool such as a profiler, which would resume only the command. This process would stay stopped and could not remove
+/// revoked secret files.
 #[expect(
     clippy::disallowed_methods,
     reason = "the terminal is not a file of the host"
@@ -158,7 +163,8 @@ fn stop_too(signal: c_int, child: Pid, is_suspending: bool) -> bool {
         }
         return signal != libc::SIGSTOP;
     };
-    // An interactive shell leads its own group and takes the terminal, which `fg` gives to this process's group.
+    // An interactive shell runs in its own process group and takes over the terminal, but `fg` assigns the terminal to
+    // this process's group.
     let had_terminal = tcgetpgrp(&terminal) == Ok(child);
     if signal == libc::SIGSTOP && !had_terminal && !is_suspending {
         return false;
@@ -170,7 +176,8 @@ fn stop_too(signal: c_int, child: Pid, is_suspending: bool) -> bool {
     true
 }
 
-/// Lets the other end of a pipe notice when the command closes it. Standard error stays open for warnings.
+/// Releases standard input and output, so that the other end of a pipe can detect when the command closes them.
+/// Standard error stays open for warnings.
 fn release_input_and_output() {
     let mut options = std::fs::File::options();
     if let Ok(null) = options.read(true).write(true).open("/dev/null") {

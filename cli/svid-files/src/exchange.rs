@@ -1,8 +1,8 @@
 //! `mintmark exchange`: exchanges a platform's token for an SVID, for jobs that run without an agent.
 //!
 //! The server is authenticated before the token is sent. The private key is generated locally and stored with the other
-//! files, which are deleted on exit if they were created for a command. Tokens come from `token_source`, and the
-//! servers decide which are accepted.
+//! files, which are deleted on exit if they were created for a command. `token_source` obtains the tokens, and the
+//! servers validate them.
 
 mod svid_folder;
 mod token_source;
@@ -34,7 +34,7 @@ use self::svid_folder::{ExchangedSvid, SvidFolder};
 use self::token_source::TokenSource;
 use crate::child::{self, Outcome, Supervisor};
 
-/// Delays before resending the same request. Servers remember for a minute which request used a token.
+/// Delays between retries of the same request. The servers cache the request that used a token for one minute.
 const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(4),
@@ -129,7 +129,7 @@ pub async fn run(args: ExchangeArgs, context: &Context) -> Result<u8, Failure> {
 }
 
 impl ExchangeArgs {
-    /// Connects to a server that is authenticated as part of the trust domain.
+    /// Connects to a server and verifies that it belongs to the trust domain.
     async fn connect(&self, context: &Context) -> Result<Channel, Failure> {
         let host = &context.host;
         let (Some(trust_domain), Some(pin)) = (&self.trust_domain, self.pin) else {

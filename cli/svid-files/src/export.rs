@@ -1,8 +1,8 @@
 //! `mintmark export`: maintains certificate files for services that do not support the Workload API.
 //!
-//! One process can serve many services, each with its own directory and reload method. Flags define one export, and a
-//! configuration file defines any number using the same names. `svid_file_updater` replaces the files and notifies the
-//! services.
+//! One process can serve many services, each with its own directory and reload method. Flags define a single export,
+//! while a configuration file can define multiple exports with the same option names. `svid_file_updater` replaces the
+//! files and notifies the services.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
@@ -113,7 +113,7 @@ struct File {
     export: Vec<SvidFileExportSpec>,
 }
 
-/// The output for a written set of files.
+/// The output printed after a set of files is written.
 #[derive(Debug, Serialize)]
 struct ExportedFiles {
     spiffe_id: String,
@@ -189,8 +189,8 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     try_join_all(kept).await.map(drop)
 }
 
-/// Separates valid exports from invalid ones, so that one problem, such as an owner removed along with its service,
-/// does not block renewal for the others.
+/// Separates valid exports from invalid ones, so that a problem with one export, such as an owner account deleted along
+/// with its service, does not block renewal of the others.
 fn usable(wishes: Vec<SvidFileExportSpec>, context: &Context) -> (Vec<ExportTarget>, Vec<Failure>) {
     let (mut targets, mut failures) = (Vec::new(), Vec::new());
     for wish in wishes {
@@ -244,7 +244,7 @@ fn wrong(what: &str) -> Failure {
         .with_next_step("see `mintmark export --help`")
 }
 
-/// Rejects two exports to one directory, which would delete each other's files.
+/// Rejects exports that share a directory, because they would delete each other's files.
 fn check_directories(targets: &[ExportTarget]) -> Result<(), Failure> {
     for (position, target) in targets.iter().enumerate() {
         let others = targets.iter().take(position);

@@ -1,6 +1,6 @@
 //! Selects the identities to write and names their files. `file_set` writes them.
 //!
-//! A file name keeps its meaning for as long as the layout is unchanged, and private keys are never world-readable.
+//! The meaning of each file name is stable as long as the layout is unchanged. Private keys are never world-readable.
 
 use std::path::Path;
 
@@ -20,9 +20,9 @@ use super::pkcs12;
 /// The set of files to write.
 #[derive(Debug, Clone)]
 pub enum FileLayout {
-    /// All identities, numbered in the agent's order, as SPIRE names them.
+    /// All identities, numbered in the order returned by the agent. The file names match SPIRE's.
     Numbered,
-    /// One identity, regardless of changes to the others.
+    /// A single identity, unaffected by changes to the process's other identities.
     SingleIdentity {
         /// The identity to write.
         choice: IdentityChoice,
@@ -109,7 +109,8 @@ impl FileLayout {
         Ok(files)
     }
 
-    /// Hashes all inputs to the files. Renewals of the process's other identities do not change the digest.
+    /// Hashes the data from which the files are generated. Renewals of the process's other identities do not change the
+    /// digest.
     ///
     /// # Errors
     ///

@@ -2,7 +2,7 @@
 //!
 //! If a key and its certificate were replaced one after the other, a service could load a mismatched pair. Each set is
 //! therefore written to its own directory. One symlink points to the current set, and the public file names are
-//! symlinks through it, so switching sets is a single step.
+//! symlinks that resolve through it, so switching sets is atomic.
 //!
 //! A reader that sees the same key before and after reading the certificate has a matching pair. File names are stable.
 //! Obsolete files, including keys, are removed, and no other files are touched.
@@ -35,9 +35,9 @@ pub struct FileSetLocation<'a> {
     pub directory_mode: u32,
     /// The owner of the files, if not this process's user.
     pub owner: Option<FileOwner>,
-    /// Recognizes the file names that belong to such a set.
+    /// Returns true if a file name belongs to this file set.
     pub is_managed_name: fn(&str) -> bool,
-    /// Whether to also remove regular files with managed names, which the first release wrote.
+    /// Whether to also remove regular files with managed names, as written by the first release.
     pub removes_legacy_files: bool,
 }
 
@@ -56,7 +56,7 @@ pub fn replace_file_set(
         take_over(location, files, context)?;
     }
     // Clean up first, so that old sets do not accumulate if later steps fail. Keep the current and newer sets, which
-    // others may be reading or writing.
+    // other processes may be reading or writing.
     let in_force = location.in_force(context)?;
     let in_force = in_force.and_then(|folder| location.number(&folder));
     for folder in location.folders(context) {
@@ -85,7 +85,7 @@ pub fn replace_file_set(
     Ok(paths)
 }
 
-/// Removes all files ever published here, most importantly keys. Returns true if there were any.
+/// Removes all files published in this directory, including private keys. Returns true if any files existed.
 pub(crate) fn remove_file_set(
     location: FileSetLocation<'_>,
     context: &Context,
@@ -113,7 +113,8 @@ pub(crate) fn remove_file_set(
     Ok(found)
 }
 
-/// Returns this process's directory suffix, since another process may write here concurrently.
+/// Returns a directory suffix unique to this process, since other processes may write to the same location
+/// concurrently.
 fn own_ending() -> String {
     format!("-{}", std::process::id())
 }
@@ -252,8 +253,8 @@ fn take_over(
     Ok(())
 }
 
-/// Writes a set to a new directory and returns its name. Names are not reused, so that a reader who resolved an old one
-/// never finds different files in it.
+/// Writes a set to a new directory and returns its name. Names are never reused, so a reader that resolved an old name
+/// cannot see files from a different set.
 fn write(
     location: FileSetLocation<'_>,
     files: &[FileSetEntry],
@@ -341,7 +342,8 @@ fn remove_folder(
     failure.map_or(Ok(found), Err)
 }
 
-/// Returns the intended name of a temporary file left by a killed process: `svid.key` for `.svid.key.4711.0.tmp`.
+/// Returns the target name of a temporary file left behind by a killed process, such as `svid.key` for
+/// `.svid.key.4711.0.tmp`.
 fn unfinished(name: &str) -> Option<&str> {
     let name = name.strip_prefix('.')?.strip_suffix(".tmp")?;
     let (name, _count) = name.rsplit_once('.')?;

@@ -12,7 +12,8 @@ use mintmark_identity::entropy::{Entropy, draw_bytes};
 use yasna::models::ObjectIdentifier;
 use yasna::{DERWriter, Tag, construct_der};
 
-/// The password that Java programs expect by default. The file's mode is the actual protection.
+/// The default password that Java applications expect. The store is protected by its file permissions rather than by
+/// this password.
 pub const JAVA_DEFAULT_PASSWORD: &str = "changeit";
 
 /// The iteration count that Java uses.
@@ -26,7 +27,7 @@ const CERTIFICATE_BAG: [u64; 9] = [1, 2, 840, 113_549, 1, 12, 10, 1, 3];
 const X509_CERTIFICATE: [u64; 8] = [1, 2, 840, 113_549, 1, 9, 22, 1];
 const FRIENDLY_NAME: [u64; 7] = [1, 2, 840, 113_549, 1, 9, 20];
 const LOCAL_KEY_ID: [u64; 7] = [1, 2, 840, 113_549, 1, 9, 21];
-/// The attribute by which Java distinguishes a trusted CA from other certificates.
+/// The attribute that Java uses to mark a certificate as a trusted CA.
 const TRUSTED_KEY_USAGE: [u64; 8] = [2, 16, 840, 1, 113_894, 746_875, 1, 1];
 const ANY_EXTENDED_KEY_USAGE: [u64; 5] = [2, 5, 29, 37, 0];
 const PBES2: [u64; 7] = [1, 2, 840, 113_549, 1, 5, 13];

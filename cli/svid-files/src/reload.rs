@@ -1,7 +1,7 @@
 //! Notifies a service that its certificate was replaced.
 //!
-//! Notification happens only after all files are in place. A command that hangs is killed, and one that fails is
-//! reported with its exit code. Identity data is never interpolated into a command line.
+//! The service is notified only after all files are in place. If the reload command hangs, it is killed; if it fails,
+//! its exit code is reported. Identity data is never interpolated into a command line.
 
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ use nix::unistd::{Pid, Uid};
 use tokio::process::{Child, Command};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of a PID file in bytes. PostgreSQL's is about 100.
+/// Maximum size of a PID file in bytes. PostgreSQL's PID file is about 100 bytes.
 const PID_FILE_MAX: u64 = 4 * 1024;
-/// Environment variable that gives the command the files' directory.
+/// Environment variable that passes the export directory to the command.
 const EXPORT_DIR_VARIABLE: &str = "MINTMARK_EXPORT_DIR";
 
 /// Which process to notify, and how.
@@ -27,7 +27,7 @@ const EXPORT_DIR_VARIABLE: &str = "MINTMARK_EXPORT_DIR";
 pub enum ReloadAction {
     /// Runs a shell command.
     Command(String),
-    /// Sends a signal to the process in a PID file.
+    /// Sends a signal to the process identified by a PID file.
     Signal {
         signal: Signal,
         /// Path of the PID file.
@@ -81,15 +81,15 @@ impl ReloadAction {
     }
 }
 
-/// The reason that no process can be notified, and the next step.
+/// The reason why no process can be notified, and a suggested next step.
 type ReloadObstacle = (String, &'static str);
 
 const CHECK_RUNNING_HINT: &str = "check that the process is running and writes this file";
 const ALTERNATIVES_HINT: &str =
     "use --reload or --on-renew (`reload` or `on_renew` in a file) instead of a signal";
 
-/// Reads the process ID from a file. Root can signal any process, so as root this accepts an ID only from users who
-/// could signal that process themselves.
+/// Reads the process ID from a file. Since root can signal any process, a PID file is trusted under root only if the
+/// users who control it could signal that process themselves.
 fn process_of(disk: &dyn Disk, pid_file: &Path) -> Result<Pid, ReloadObstacle> {
     let shown = pid_file.display();
     let folder = pid_file.parent().unwrap_or(Path::new("/"));

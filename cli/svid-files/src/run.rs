@@ -2,7 +2,7 @@
 //!
 //! Secret values never appear in arguments, in messages or on disk. The command starts only once all secrets are
 //! available, and everything created for it is cleaned up when it exits. If nothing needs updating, the command
-//! replaces this process. The servers decide which secrets a process may read.
+//! replaces this process. Access to secrets is authorized by the servers.
 
 mod openbao;
 mod secret_binding;

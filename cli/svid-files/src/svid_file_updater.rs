@@ -1,9 +1,9 @@
 //! Keeps SVID files up to date from the agent's updates (`mintmark_workload_api::source`).
 //!
-//! Once files have been written, neither a full disk nor a failed notification stops the updater. The failure is
+//! After the first successful write, a full disk or a failed notification does not stop the updater. The failure is
 //! reported, and the previous files remain in use until a retry succeeds. When the agent withdraws an identity, its
-//! files and key are removed. Files that existed at startup are kept until they can be replaced, because the identity
-//! may only be delayed. Changes to the process's other identities cause no writes or notifications.
+//! files and key are removed. Files that existed at startup are kept until they can be replaced, because issuance may
+//! just be delayed. Changes to the process's other identities do not trigger writes or notifications.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub struct ExportTarget {
     pub reload_action: Option<ReloadAction>,
 }
 
-/// A callback for each written set, given the agent's update and the file paths.
+/// A callback that is invoked with the agent's update and the file paths after each set is written.
 pub type OnFilesWritten<'a> = dyn Fn(&X509Update, &[String]) -> Result<(), Failure> + 'a;
 
 /// The desired state of the files.
@@ -68,7 +68,7 @@ pub struct SvidFileUpdater<'a> {
     on_files_written: &'a OnFilesWritten<'a>,
     context: &'a Context,
     wanted_files: WantedFiles,
-    /// Digest of the inputs to the current files, while they exist.
+    /// Digest of the data from which the current files were generated, or `None` if there are no files.
     in_force: Option<[u8; 32]>,
     untold: bool,
     written: bool,
@@ -108,7 +108,8 @@ impl<'a> SvidFileUpdater<'a> {
     ///
     /// # Errors
     ///
-    /// Returns that error. Also fails if the first write does, unless `retry_first_write` is set.
+    /// The agent's error is returned to the caller. Also fails if the first write fails, unless `retry_first_write` is
+    /// set.
     pub async fn run(mut self, mut events: Watch<X509Context>) -> Result<(), Failure> {
         let mut again: Option<Instant> = None;
         loop {
@@ -132,7 +133,7 @@ impl<'a> SvidFileUpdater<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the identity does not arrive in time, or on any error that waiting cannot fix.
+    /// Fails if the identity is not received in time, or if a permanent error occurs.
     pub(crate) async fn write_once(
         mut self,
         mut events: Watch<X509Context>,
@@ -220,7 +221,8 @@ impl<'a> SvidFileUpdater<'a> {
                     self.written = true;
                     self.untold = true;
                     self.complaints.reset();
-                    // The files matter more than the output, so ignore a reader that has gone away.
+                    // Ignore output errors, such as a closed pipe, because keeping the files up to date is more
+                    // important.
                     let _ = (self.on_files_written)(&update, &paths);
                 }
             }

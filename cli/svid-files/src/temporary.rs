@@ -1,7 +1,7 @@
 //! Chooses where to create private temporary directories.
 //!
-//! `XDG_RUNTIME_DIR` and `TMPDIR` are only preferences: after `su`, `sudo` or `ssh` they may be empty, or name a
-//! directory that is missing, read-only or another user's.
+//! `XDG_RUNTIME_DIR` and `TMPDIR` are treated only as hints. After `su`, `sudo` or `ssh`, they may be empty or point to
+//! a directory that is missing, read-only or owned by another user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,12 @@ use mintmark_runtime::disk::MODE_DIRECTORY;
 use mintmark_runtime::host::Host;
 use nix::unistd::{AccessFlags, Uid, access};
 
-/// The last resort for files that may be stored on disk.
+/// The fallback directory for files that are allowed to be stored on disk.
 pub const SHARED_TEMPORARY: &str = "/tmp";
 /// Linux's in-memory file system shared by all users.
 pub const SHARED_MEMORY: &str = "/dev/shm";
 
-/// Returns the directories in which this user can create files, best first.
+/// Returns the directories in which this user can create files, in order of preference.
 pub fn parent_directories() -> Vec<PathBuf> {
     #[expect(
         clippy::disallowed_methods,
@@ -27,7 +27,7 @@ pub fn parent_directories() -> Vec<PathBuf> {
     let named = named.into_iter().flatten().map(PathBuf::from);
     let shared = [SHARED_TEMPORARY, SHARED_MEMORY].map(PathBuf::from);
     let mut usable: Vec<_> = named.chain(shared).filter(|one| is_usable(one)).collect();
-    // The owner of a directory can replace its contents, and root can write to anyone's.
+    // Try other users' directories last: root can write to them, but their owners could replace the contents.
     usable.sort_by_key(|parent| belongs_to_another_user(parent));
     usable
 }

@@ -1,6 +1,6 @@
 //! Lists who has which role, by name.
 //!
-//! The cluster learns a user's groups only at sign-in, so the list cannot name group members who have not signed in.
+//! A user's groups are reported to the cluster only at sign-in, so the list omits group members who have not signed in.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ struct Principal {
     is_suspended: bool,
 }
 
-/// Returns one row for each holder of each grant that is in effect, followed by the access that needs no grant.
+/// Returns one row per holder of each active grant, followed by rows for access that does not require a grant.
 pub fn list_access(cluster: &ClusterWideFacts, now: Timestamp) -> Vec<Access> {
     let principals = principals(cluster);
     let mut rows = Vec::new();
@@ -105,7 +105,7 @@ fn principals(cluster: &ClusterWideFacts) -> Vec<Principal> {
             is_suspended: known.is_some_and(|one| one.suspended),
         }
     };
-    // The operator record of an API key outlives the key, so only the list of keys shows which are valid.
+    // An API key's operator record outlives the key, so use the key list to determine which keys are valid.
     let is_user = |one: &&Operator| {
         let mut selectors = one.selectors.iter();
         selectors.all(|selector| selector.kind() != API_KEY_SELECTOR_KIND)

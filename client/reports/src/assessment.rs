@@ -27,7 +27,7 @@ pub enum FileFormat {
     Json,
 }
 
-/// A report that is not sealed yet, and so has no samples.
+/// A report that has not been sealed yet and therefore contains no samples.
 #[derive(Debug)]
 pub struct Assessment {
     pub report: Report,
@@ -123,7 +123,7 @@ impl Assessment {
     }
 }
 
-/// Returns the names of the author and of the operators in the samples. Other names stay out of the file.
+/// Returns the names of the author and of the operators in the samples. All other names are omitted from the file.
 fn names_in_report(facts: &ClusterFacts, counts: &LeafCounts) -> BTreeMap<String, String> {
     let cluster = facts.cluster_wide.as_ref();
     let mut known = cluster.map(operator_names).unwrap_or_default();
@@ -135,7 +135,7 @@ fn names_in_report(facts: &ClusterFacts, counts: &LeafCounts) -> BTreeMap<String
     parties
         .chain([&facts.caller])
         .filter_map(|id| {
-            // The subject of an operator event is `operator/ID`, the end of the operator's SPIFFE ID.
+            // The subject of an operator event is `operator/ID`, which is the suffix of the operator's SPIFFE ID.
             let name = match (id.starts_with("operator/"), cluster) {
                 (true, Some(cluster)) => {
                     let domain = &cluster.status.trust_domain;

@@ -18,7 +18,7 @@ struct ControlFile {
     framework: BTreeMap<String, FrameworkTable>,
 }
 
-/// The product's behaviour on a topic, the queries that show it, and what is out of scope.
+/// Describes the product's behaviour for a topic, the queries that provide evidence of it, and what is out of scope.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ControlTopic {
@@ -32,7 +32,7 @@ pub struct ControlTopic {
 #[serde(deny_unknown_fields)]
 pub struct Statement {
     pub text: String,
-    /// The statement is made only about a cluster that uses this feature.
+    /// The statement is included only if the cluster uses this feature.
     pub requires: Option<Feature>,
 }
 

@@ -24,7 +24,7 @@ pub struct LogHistory {
     begins_at: Option<Timestamp>,
     /// The periods that restores may have removed from the log.
     restores: Vec<Range<Timestamp>>,
-    /// Whether the cluster runs on old data, and waits for an operator to confirm the restore.
+    /// Whether the cluster is running on old data and waiting for an operator to confirm the restore.
     is_restore_unconfirmed: bool,
     /// Whether the caller's role hides restores, erased events and the start of the log.
     is_scoped: bool,
@@ -47,7 +47,7 @@ impl LogHistory {
             return Ok(history);
         };
         history.is_restore_unconfirmed = cluster.status.hold.is_some();
-        // A restore after the end of the period can also remove a part of it.
+        // A restore performed after the period ended can still remove events from within the period.
         let query = SearchRequest {
             actions: vec!["cluster.epoch".to_owned()],
             since_ms: since.unix_millis(),
@@ -60,7 +60,8 @@ impl LogHistory {
             Ok(())
         })
         .await?;
-        // The state records exactly what the latest restore lost. For earlier ones, the preceding event has to do.
+        // The cluster state records exactly which period was lost in the latest restore. For earlier restores, estimate
+        // it from the preceding event.
         if let Some(latest) = &cluster.status.rebirth {
             epochs.pop();
             let times = [latest.known_until_ms, latest.began_at_ms];

@@ -251,7 +251,7 @@ fn authority(authority: &Authority) -> Option<KeyUse> {
     })
 }
 
-/// Lists each key in the upstream chains once, with the algorithms of the signatures that it made.
+/// Lists each distinct key in the upstream chains, along with the signature algorithms it has used.
 fn upstream_keys(authorities: &[Authority]) -> Vec<KeyUse> {
     let mut keys: Vec<KeyUse> = Vec::new();
     for own in authorities {

@@ -31,7 +31,7 @@ pub struct Report {
     /// The requested period.
     pub since: String,
     pub until: String,
-    /// The part of the requested period for which there is an audit log, if any.
+    /// The part of the requested period that the audit log covers, if any.
     #[serde(default)]
     pub covered: Option<CoveredPeriod>,
     /// Limits of the evidence that a reader must know.
@@ -46,7 +46,7 @@ pub struct Report {
     pub leaves: u64,
     #[serde(default)]
     pub access: Vec<Access>,
-    /// The names of the author and of the operators in `samples`, by the ID that the audit log uses.
+    /// The names of the author and of the operators in `samples`, keyed by their ID in the audit log.
     #[serde(default)]
     pub names: BTreeMap<String, String>,
     pub controls: Vec<ControlAssessment>,
@@ -100,13 +100,13 @@ pub struct ControlAssessment {
     pub out_of_scope: Vec<String>,
 }
 
-/// Which kind of content a control has. This is not an opinion on whether the control is effective.
+/// The kind of content reported for a control. This is not an opinion on whether the control is effective.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ControlStatus {
     /// The product provides evidence.
     #[serde(rename = "shown")]
     Evidenced,
-    /// There are observations, or there is no evidence for the period.
+    /// The control has observations, or lacks evidence for the period.
     #[serde(rename = "gap")]
     Gap,
     /// The control is outside the product's scope.
@@ -132,7 +132,7 @@ pub struct QueryResult {
     /// The definition shown next to the figure.
     #[serde(default)]
     pub definition: String,
-    /// The number of matching events. `None` for a figure about the current state.
+    /// The number of matching events, or `None` if the figure describes the current state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// Indexes of leaves among `samples`.

@@ -14,7 +14,7 @@ const SAMPLES: usize = 3;
 /// A named predicate over leaves.
 pub struct LeafQuery {
     pub name: &'static str,
-    /// The counted noun in the singular, and the words that follow it.
+    /// The singular form of the noun being counted, and the text that follows it.
     noun: &'static str,
     qualifier: &'static str,
     pub definition: &'static str,
@@ -86,7 +86,7 @@ leaf_queries! {
     "svids-issued", "SVID", "issued",
     "Certificates and tokens for workloads, agents, servers and operators, including renewals.",
     |leaf| {
-        // An erased event keeps its action, but not its issuance.
+        // An erased event retains its action, but not its issuance details.
         (leaf.issuance.is_some() || leaf.action.ends_with(".issue")) && !is_denied(leaf)
     };
     "svids-minted", "SVID", "minted by an administrator",

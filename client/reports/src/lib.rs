@@ -1,4 +1,4 @@
-//! Reports the cluster's evidence for the controls that auditors examine, and verifies such reports offline.
+//! Generates reports of a cluster's evidence for audit controls, and verifies those reports offline.
 //!
 //! A report file is sealed: its hash is recorded in the audit log, and the file carries the inclusion proof. Reports
 //! contain no scores or verdicts, because software cannot assess an organization. The controls are in

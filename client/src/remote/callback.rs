@@ -1,7 +1,7 @@
 //! A loopback listener that receives one browser redirect after sign-in.
 //!
-//! Only a callback with the expected `state` is accepted, and other requests have no effect. Each connection is limited
-//! in size and time, and none blocks another.
+//! Only a callback with the expected `state` is accepted, and all other requests have no effect. Each connection has
+//! size and time limits, and connections do not block each other.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ enum Request {
 }
 
 impl BrowserCallback {
-    /// Listens on `port`, or on any free port for 0. Only callbacks with `state` are accepted.
+    /// Listens on `port`, or on any free port if `port` is 0. Only callbacks with a matching `state` are accepted.
     pub async fn listen(port: u16, state: String, host: &Host) -> Result<Self, Failure> {
         let failed = |cause: &dyn std::error::Error| {
             let what = format!("cannot listen for the browser callback on port {port}");

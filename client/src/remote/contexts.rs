@@ -56,7 +56,7 @@ pub struct ClusterContext {
     /// API addresses of its servers.
     pub servers: Vec<Address>,
     pub trust_domain: TrustDomain,
-    /// Hash of its trust-domain key, used to authenticate its servers.
+    /// Hash of the cluster's trust-domain key, used to authenticate its servers.
     #[serde(with = "digits")]
     pub pin: TrustDomainKeyPin,
     /// The identity to present instead of the sign-in session.
@@ -87,7 +87,7 @@ mod digits {
     }
 }
 
-/// The content of the last statement of the trust-domain key.
+/// The contents of the most recent statement signed by the trust-domain key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedTrust {
@@ -107,7 +107,7 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// Returns the current user's contexts, or `None` without a home directory.
+    /// Returns the current user's contexts, or `None` if the user has no home directory.
     pub fn for_user(host: &Host) -> Option<Self> {
         #[expect(
             clippy::disallowed_methods,
@@ -162,7 +162,8 @@ impl Contexts {
         })
     }
 
-    /// Saves a context. If the name previously had another pin, its saved files are deleted first.
+    /// Saves a context. If a context with this name already exists with a different pin, its saved files are deleted
+    /// first.
     pub fn put(&self, name: &ContextName, cluster: &ClusterContext) -> Result<(), Failure> {
         let folder = self.folder_of(name);
         if self.get(name).is_ok_and(|before| before.pin != cluster.pin) {

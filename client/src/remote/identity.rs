@@ -21,13 +21,13 @@ use crate::connect::{ConnectArgs, REQUEST_TIMEOUT};
 use crate::failure::{Exit, Failure};
 use crate::workload_api::{self, IdentityChoice, workload_api_failure};
 
-/// File names of the key, certificate and bundle that `x509 fetch --write` creates with and without a selected
-/// identity.
+/// Names of the key, certificate and bundle files that `x509 fetch --write` creates. The names depend on whether an
+/// identity was selected.
 const SVID_FILE_NAMES: [[&str; 3]; 2] = [
     ["svid.key", "svid.pem", "bundle.pem"],
     ["svid.0.key", "svid.0.pem", "bundle.0.pem"],
 ];
-/// Attempts to read a matching key and certificate, which may be replaced between the two reads.
+/// Number of attempts to read a matching key and certificate. The files may be replaced between the two reads.
 const ATTEMPTS: usize = 3;
 
 /// A client certificate and its origin.
@@ -38,7 +38,7 @@ pub struct ClientIdentity {
     pub source: String,
 }
 
-/// An identity with the trust bundle that came with it.
+/// An identity and its accompanying trust bundle.
 pub type IdentityWithBundle = (ClientIdentity, Arc<Bundle>);
 
 /// The source of a client identity.

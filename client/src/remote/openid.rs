@@ -1,6 +1,7 @@
 //! Requests tokens from an OpenID Connect provider.
 //!
-//! Responses are limited in size and time, and tokens never appear in errors. The servers verify the tokens.
+//! Responses are subject to size limits and timeouts, and tokens never appear in error messages. Tokens are verified by
+//! the servers.
 
 use std::fmt;
 use std::time::Duration;
@@ -32,7 +33,8 @@ pub struct ProviderTokens {
 }
 
 impl ProviderTokens {
-    /// Returns the user's display name from the ID token. It is unverified, so show it only to that user.
+    /// Returns the user's display name from the ID token. The name is unverified, so it must be shown only to that
+    /// user.
     pub fn unverified_user_name(&self) -> Option<String> {
         let claims = self.id_token.as_deref()?.split('.').nth(1)?;
         let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;

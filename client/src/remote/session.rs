@@ -163,8 +163,8 @@ impl SignInSession {
         })
     }
 
-    /// Returns the session's identity, renewing it through `remote` if it is close to expiry. Falls back to the current
-    /// identity until that expires.
+    /// Returns the session's identity, renewing it through `remote` if it is close to expiry. If renewal fails, the
+    /// current identity is used until it expires.
     pub async fn load_or_renew_identity(
         remote: &RemoteCluster,
         cluster: &StoredContext,
@@ -197,7 +197,7 @@ impl SignInSession {
     fn is_to_be_renewed(&self, end: Timestamp, now: Timestamp) -> bool {
         let tried_at = self.tried_at.map(Timestamp::from_unix_secs);
         let was_tried = tried_at.is_some_and(|at| now.since(at) < RETRY_PAUSE);
-        // The last SVID of a session expires with the session.
+        // A session's final SVID expires at the same time as the session.
         self.renewal.is_some() && !was_tried && end < Timestamp::from_unix_secs(self.until)
     }
 }
@@ -229,7 +229,8 @@ async fn renewed(
         tried_at: Some(now.unix_secs()),
         ..session.clone()
     };
-    // Check that the session is writable first: the refresh token may be single-use, and its successor must be saved.
+    // Check that the session file is writable first, because the refresh token may be single-use and its replacement
+    // must be saved.
     session.write(cluster)?;
     let (given, refresh_token) = next(&session, &identity, renewal, remote, cluster, host).await?;
     let session = SignInSession {
@@ -337,8 +338,8 @@ pub fn signed_in_identity(context: &ClientContext) -> Result<ClientIdentity, Fai
     session.identity(&named)
 }
 
-/// Returns true if this authority signed the session and the cluster no longer trusts it. The session is then rejected,
-/// but the list of authorities is public.
+/// Returns true if the session was signed by this authority and the cluster no longer trusts the authority. This works
+/// even after the session is rejected, because the list of authorities is public.
 pub async fn is_session_signed_by_revoked_authority(
     authority_id: &str,
     context: &ClientContext,

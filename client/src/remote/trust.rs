@@ -1,7 +1,7 @@
 //! Authenticates the servers of a cluster that is identified by the pin of its trust domain key.
 //!
-//! A bundle is used only if the pinned key signed it (`mintmark_identity::statement`), and never if it is older than
-//! one seen before.
+//! A bundle is accepted only if it is signed by the pinned key (`mintmark_identity::statement`) and is not older than
+//! any previously seen bundle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub fn parse_pin(text: &str) -> Result<TrustDomainKeyPin, String> {
         .map_err(|_| "it is not 64 hexadecimal digits".to_owned())
 }
 
-/// The servers to query, and the pin that verifies their responses.
+/// The servers to query, and the pin used to verify their responses.
 pub struct BundleStatementRequest<'a> {
     /// API addresses of the servers.
     pub servers: &'a [Address],
@@ -48,7 +48,7 @@ pub struct BundleStatementRequest<'a> {
 }
 
 impl BundleStatementRequest<'_> {
-    /// Returns the first valid statement of the trust domain key from any server.
+    /// Returns the first valid trust-domain key statement received from any server.
     pub async fn send(&self, host: &Host) -> Result<VerifiedStatement, Failure> {
         let mut silent = Vec::new();
         let mut refused = None;
@@ -109,7 +109,7 @@ pub async fn fetch_unpinned_statement(
     })
 }
 
-/// The authorities that verify servers, and whether they were just fetched.
+/// The authorities used to verify servers, and whether they were freshly fetched.
 pub struct CurrentTrust {
     /// The authorities that the cluster trusts.
     pub authorities: Arc<ClusterAuthorities>,

@@ -1,7 +1,7 @@
 //! Deterministic tar archives (POSIX ustar).
 //!
-//! The same files always produce the same bytes, and the reader rejects any other encoding. No byte can therefore be
-//! changed undetected, and any `tar` can unpack the archive.
+//! The encoding is canonical: the same files always produce the same bytes, and the reader rejects any other encoding.
+//! As a result, no byte can be modified without detection. The archive can be unpacked with any `tar` implementation.
 
 use std::collections::BTreeMap;
 

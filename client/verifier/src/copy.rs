@@ -1,6 +1,6 @@
 //! Mirrors the log as static files in the C2SP tlog-tiles layout.
 //!
-//! Tiles are verified before they are written, never change, and are written before the checkpoint that covers them. An
+//! Tiles are immutable. Each tile is verified first, and is written before the checkpoint that covers it. An
 //! interrupted run therefore leaves a valid older copy, which the next run extends.
 
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ pub struct LogCopy {
     pub with_leaves: bool,
 }
 
-/// Creates or updates the copy in `directory`. A copy that already has events gets the new ones even without
-/// `with_leaves`.
+/// Creates or updates the copy in `directory`. If the copy already contains events, new events are added even if
+/// `with_leaves` is not set.
 pub async fn copy_log(
     source: &LogSource,
     verifier: &NoteVerifier,
@@ -132,7 +132,7 @@ impl LogCopier<'_> {
             let level = TileLevel::Entries;
             let name = TileId { level, ..id }.to_string();
             match &tile.leaves {
-                // Other clients hash every leaf, so they cannot use a bundle that contains an erased one.
+                // Other clients hash every leaf, so they cannot use a bundle that contains an erased leaf.
                 Some(leaves) if !leaves.iter().any(|leaf| is_erased(leaf)) => {
                     let bundle =
                         encode_bundle(leaves).map_err(|e| tampered_log_error(e.to_string()))?;
@@ -178,7 +178,7 @@ impl LogCopier<'_> {
 
     fn write(&self, name: &str, content: &[u8]) -> Result<(), Failure> {
         let path = self.folder.path.join(name);
-        // Keep a copy with leaves private: the directory's owner decides who may read them.
+        // Keep the copy private if it contains leaves, so that the directory's owner controls who can read them.
         let mode = if self.with_leaves {
             MODE_DIRECTORY
         } else {

@@ -1,8 +1,8 @@
 //! Evidence files: a range of the log in one archive, with everything needed to verify and interpret it.
 //!
-//! The log's key authenticates the leaves and the incident document. The checksums cover all files, but cannot detect
-//! replacement of the whole archive, so the recipient should compare its hash with the sender's. See `archive` for the
-//! container format and `export` for the contents.
+//! The leaves and the incident document are authenticated by the log's key. The checksums cover all files, but cannot
+//! detect replacement of the entire archive, so the recipient should confirm the archive's hash with the sender. See
+//! `archive` for the container format and `export` for the contents.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub struct EvidenceManifest {
     format: String,
     /// Name of the log.
     pub origin: String,
-    /// Public key of the log, to be compared with the one obtained from its operator.
+    /// Public key of the log. It should be compared with the key obtained from the log's operator.
     pub vkey: String,
     /// Index of the first leaf.
     pub from: u64,

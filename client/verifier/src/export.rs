@@ -1,4 +1,5 @@
-//! Collects the part of a log that an evidence file (`evidence`) needs. It contains no leaves from outside the period.
+//! Collects the part of a log that is needed for an evidence file (`evidence`). Leaves from outside the period are
+//! never included.
 
 use std::ops::Range;
 
@@ -16,10 +17,10 @@ use crate::leaf_time::first_leaf_since;
 use crate::log_source::LogSource;
 use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
 
-/// Maximum leaves per file: about 200 MB, which is read into memory at once.
+/// Maximum number of leaves per file. This amounts to about 200 MB, all of which is read into memory at once.
 const LEAVES_MAX: u64 = 400_000;
 
-/// Returns the indexes of the leaves in a period, and the files that contain and prove them.
+/// Returns the indexes of the leaves in a period, and the files that contain those leaves and their proofs.
 pub async fn collect_period(
     source: &LogSource,
     verifier: &NoteVerifier,

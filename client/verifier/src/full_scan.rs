@@ -1,4 +1,4 @@
-//! Fallback search for servers without an index, which scans every leaf in a period.
+//! Fallback search that scans every leaf in a period. Used for servers that have no index.
 //!
 //! Leaves are in chronological order, so a binary search finds the starting point.
 
@@ -90,7 +90,8 @@ async fn first_since(client: &mut Client, time: i64, size: u64) -> Result<u64, F
     Ok(low)
 }
 
-/// Returns the first leaf in the range that is visible to the caller, whose role may be limited to a scope.
+/// Returns the first leaf in the range that is visible to the caller. A caller with a scoped role sees only some
+/// leaves.
 async fn first_seen(
     client: &mut Client,
     indexes: Range<u64>,

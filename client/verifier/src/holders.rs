@@ -13,7 +13,7 @@ use crate::search::{search_leaves, search_leaves_with_notice};
 use crate::server::Client;
 
 const ISSUANCE_ACTIONS: [&str; 2] = ["x509.issue", "jwt.issue"];
-/// Maximum number of events to search for the first issued SVID.
+/// Maximum number of events to examine when searching for the first issued SVID.
 const REFUSALS_MAX: u64 = 1000;
 /// Very few SVIDs have a longer TTL.
 const LONGEST_EXPECTED_TTL: Duration = Duration::from_secs(30 * 86_400);
@@ -93,7 +93,8 @@ pub async fn is_named(client: Client, id: &str, consistency: Consistency) -> Res
     Ok(is_named)
 }
 
-/// Returns true if erased or lost events could hide SVIDs that were issued before `at` and still valid then.
+/// Returns true if the result may be missing SVIDs that were issued before `at` and still valid at that time, because
+/// their events were erased or lost.
 pub async fn may_be_incomplete(
     client: Client,
     at: Timestamp,
@@ -120,7 +121,7 @@ pub async fn may_be_incomplete(
             Ok(())
         })
         .await?;
-        // Denials filled the whole result, so the first issued SVID was not examined.
+        // The result consisted entirely of denials, so the search never reached the first issued SVID.
         is_incomplete |= !is_seen && examined == REFUSALS_MAX;
     }
     Ok(is_incomplete)

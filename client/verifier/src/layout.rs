@@ -1,4 +1,4 @@
-//! Paths in a log, relative to its root, that `mintmark_tlog::tile` does not name.
+//! Log paths that are not defined in `mintmark_tlog::tile`, relative to the root of the log.
 
 pub const CHECKPOINT_PATH: &str = "checkpoint";
 /// Directory of the leaf bundles.

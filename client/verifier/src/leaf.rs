@@ -5,7 +5,7 @@ use mintmark_events::document::decode_leaf_at;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use prost::Message as _;
 
-/// Decodes the leaf at `index`, rejecting one that claims a different index.
+/// Decodes the leaf at `index`, and rejects it if its recorded index does not match.
 pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     decode_leaf_at(index, bytes).map_err(|e| {
         let what = format!("cannot read event {index}");
@@ -13,7 +13,7 @@ pub fn read_leaf_at(index: u64, bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     })
 }
 
-/// Decodes a search result, accepting the index that it claims.
+/// Decodes a search result without checking its recorded index.
 pub(crate) fn decode_search_result(bytes: &[u8]) -> Result<wire::Leaf, Failure> {
     let claimed = wire::Leaf::decode(bytes).unwrap_or_default();
     read_leaf_at(claimed.index, bytes)

@@ -13,7 +13,7 @@ pub fn parse_verifier_key(vkey: &str) -> Result<NoteVerifier, Failure> {
     })
 }
 
-/// Queries the key from a server of the cluster, the only source that is trusted to report it.
+/// Fetches the key from one of the cluster's servers. No other source is trusted to report it.
 pub async fn fetch_verifier_key(client: &mut Client) -> Result<NoteVerifier, Failure> {
     let info = client.get_log_info(GetLogInfoRequest {});
     parse_verifier_key(&send_request("read the log", info).await?.vkey)

@@ -120,7 +120,7 @@ impl LogSource {
         Ok(String::from_utf8_lossy(&note).into_owned())
     }
 
-    /// Fetches the hashes of a tile, falling back to the full tile if the partial one has been removed.
+    /// Fetches the hashes of a tile, falling back to the full tile if the partial tile has been removed.
     pub(crate) async fn fetch_hashes(&self, id: TileId) -> Result<Vec<Hash>, Failure> {
         let tile = self.get_tile_or_full(id).await?;
         let tile = tile.ok_or_else(|| missing_file_error(&self.display_name(), &id.to_string()))?;

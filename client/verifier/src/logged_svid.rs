@@ -19,7 +19,7 @@ pub struct LoggedSvid {
     /// The file that errors name.
     pub(crate) file: PathBuf,
     pub(crate) svid_hash: Vec<u8>,
-    /// Start of the SVID's validity, a few seconds before its event.
+    /// Start of the SVID's validity period, which is a few seconds before its audit event.
     pub(crate) valid_from: Timestamp,
 }
 
@@ -45,7 +45,7 @@ impl LoggedSvid {
         })
     }
 
-    /// Returns true if the leaf records any issuance at about the same time as this SVID's.
+    /// Returns true if the leaf records an issuance, of any SVID, at about the time when this SVID was issued.
     pub(crate) fn matches_issuance_time(&self, leaf: &Leaf) -> bool {
         leaf.action.ends_with(".issue")
             && !self.was_issued_long_before(leaf)

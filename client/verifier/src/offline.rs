@@ -37,7 +37,7 @@ pub struct ExpectedLeaves {
 pub struct VerifyOptions<'a> {
     pub from: Option<u64>,
     pub limit: Option<u64>,
-    /// A file with a checkpoint that the log must extend. It receives the new checkpoint.
+    /// A file containing a checkpoint that the log must extend. The new checkpoint is written back to this file.
     pub seen: Option<&'a Path>,
 }
 
@@ -62,7 +62,8 @@ pub struct VerifiedProof {
     pub witnesses: Option<Vec<Cosigner>>,
 }
 
-/// Verifies the proof that was read from `path` and, with `svid`, that it records the issuance of this SVID.
+/// Verifies the proof that was read from `path`. If `svid` is given, also verifies that the proof records the issuance
+/// of that SVID.
 pub fn verify_proof(
     path: &Path,
     content: &[u8],
@@ -144,7 +145,7 @@ pub async fn verify_log(
         false => 0..0,
     };
     let wanted = match source {
-        // An evidence file must contain every leaf in its range; a copy may lack any of them.
+        // An evidence file must contain every leaf in its range, whereas a copy may omit leaves.
         LogSource::InMemoryFiles(_) => LeafContents::Required,
         _ => LeafContents::IfAvailable,
     };

@@ -1,7 +1,7 @@
 //! Produces inclusion proofs.
 //!
-//! The proof is verified before it is returned, in the same way as its recipient will (`offline`). It includes the leaf,
-//! so verification needs only the log's public key.
+//! Before the proof is returned, it is verified with the same checks that its recipient will run (`offline`). The proof
+//! includes the leaf, so only the log's public key is needed to verify it.
 
 use std::time::Duration;
 
@@ -24,14 +24,14 @@ use crate::logged_svid::LoggedSvid;
 use crate::server::audit_client;
 use crate::signed_log::{LeafContents, SignedLog, tampered_log_error};
 
-/// How far an SVID's leaf can precede its `not before` time. Clock skew between servers is smaller than this.
+/// Maximum time by which a leaf can precede its SVID's `not before` time. This exceeds the clock skew between servers.
 const SKEW_MAX: Duration = Duration::from_secs(60);
 /// How many times to poll for the next checkpoint, which will include a newly issued SVID.
 const POLLS_MAX: u32 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const RECENT_SVID_AGE: Duration = Duration::from_secs(60);
 
-/// Returns a verified inclusion proof for an SVID. For a newly issued one, waits for the next checkpoint.
+/// Returns a verified inclusion proof for an SVID. If the SVID was just issued, waits for the next checkpoint.
 pub async fn prove_svid(
     source: &LogSource,
     verifier: &NoteVerifier,
@@ -120,7 +120,8 @@ pub async fn prove_leaf(
 #[derive(Debug, Default)]
 struct ErasedLeaves {
     count: u64,
-    /// Number of lost leaves since the last leaf with its own timestamp. They carry the time of the preceding leaf.
+    /// Number of lost leaves since the last leaf that has its own timestamp. Lost leaves inherit the timestamp of the
+    /// preceding leaf.
     lost: u64,
 }
 
@@ -157,7 +158,7 @@ async fn find(
     let (begin, end) = (searched / TILE_WIDTH, log.tile_count());
     let likely = first_leaf_since(log, svid.valid_from.saturating_sub(SKEW_MAX)).await?;
     let likely = (likely / TILE_WIDTH).clamp(begin, end);
-    // A clock may have been wrong, so search the unlikely range too, but last.
+    // Search the likely range first, then fall back to the unlikely range in case a clock was wrong.
     for tiles in [likely..end, begin..likely] {
         let mut found = None;
         for number in tiles {

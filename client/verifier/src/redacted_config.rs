@@ -1,6 +1,6 @@
 //! Redacts a server's configuration for sharing.
 //!
-//! Only keys known to hold no secrets are shown, so new keys are redacted by default.
+//! Only keys that are known not to contain secrets are shown, so new keys are redacted by default.
 
 use toml::Value;
 

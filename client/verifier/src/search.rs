@@ -1,7 +1,7 @@
 //! Searches the audit log of a server.
 //!
-//! Searches use the server's index. If the server is too old to have one or is still building it, the client scans its
-//! leaves and returns the same results.
+//! Searches use the server's index. If the server is too old to have an index or is still building it, the client falls
+//! back to scanning the leaves, which yields the same results.
 
 use std::ops::Range;
 

@@ -44,7 +44,8 @@ pub async fn verify_server_log(
             client.get_checkpoint(request)
         })
         .await?;
-    // Query after the checkpoint so that the log is at least as long, and on the same server so that it is as fresh.
+    // Query the log info after fetching the checkpoint, and from the same server, so that the reported log is at least
+    // as long and as recent as the checkpoint.
     let info = send_request(
         "read the log",
         client.get_log_info(wire::GetLogInfoRequest {}),
@@ -81,7 +82,7 @@ pub async fn verify_server_log(
     })
 }
 
-/// Two trees: one computed from the leaves, and one from the hashes stored with them.
+/// Two Merkle trees, computed from the leaves and from their stored hashes respectively.
 #[derive(Default)]
 struct RebuiltTrees {
     leaves: Frontier,
@@ -175,7 +176,8 @@ impl RebuiltTrees {
     }
 }
 
-/// The error for a caller with a scoped role, who sees only part of the log. It does not indicate tampering.
+/// The error returned when the caller has a scoped role and can see only part of the log. It does not indicate
+/// tampering.
 fn partial() -> Failure {
     Failure::new(
         "MM-3603",

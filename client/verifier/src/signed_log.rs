@@ -1,7 +1,7 @@
 //! Reads a log from an untrusted source (`log_source`) and verifies it against a signed checkpoint.
 //!
-//! Every hash and leaf returned is authenticated by the checkpoint, and errors identify any that is not. Sequential
-//! reads fetch each tile once and prefetch a few.
+//! Every returned hash and leaf is authenticated against the checkpoint. If authentication fails, the error identifies
+//! the offending hash or leaf. Sequential reads fetch each tile once and prefetch a few tiles ahead.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +28,8 @@ pub(crate) struct SignedLog<'a> {
     pub checkpoint: Checkpoint,
     /// The checkpoint as a signed note.
     pub note: String,
-    /// The leaves that the source must provide, if it provides any. Others may be omitted.
+    /// The range of leaves that the source must serve if it serves leaves at all. Leaves outside this range may be
+    /// omitted.
     pub available_leaves: Range<u64>,
     tiles: CheckedTiles,
 }

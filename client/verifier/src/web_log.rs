@@ -1,7 +1,7 @@
 //! Fetches a log from a web server.
 //!
-//! TLS is verified against the system roots or the specified ones, and transient failures are retried a few times. The
-//! content is not verified here.
+//! The server's TLS certificate is verified against the system roots, or against custom roots if specified. Transient
+//! failures are retried a few times. This module does not verify the content.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::layout::CHECKPOINT_PATH;
 
 /// Timeout per file, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Enough for 256 length-prefixed leaves of 64 KiB, which is far larger than any Mintmark leaf.
+/// Large enough for 256 length-prefixed leaves of 64 KiB each. Actual Mintmark leaves are far smaller.
 const RESPONSE_BYTES_MAX: usize = 17 * 1024 * 1024;
 const RETRIES: Retries = Retries {
     attempts: 5,
@@ -28,7 +28,7 @@ const RETRIES: Retries = Retries {
 /// Maximum number of characters shown from an error response.
 const SHOWN_MAX: usize = 300;
 
-/// A log at a base URL, which has no trailing slash.
+/// A log served at a base URL, stored without a trailing slash.
 #[derive(Debug)]
 pub struct WebLog {
     web: WebClient,
@@ -79,7 +79,8 @@ impl WebLog {
         match response.status() {
             StatusCode::OK => Ok(Some(response.into_body().into())),
             StatusCode::NOT_FOUND | StatusCode::FORBIDDEN => Ok(None),
-            // The leaves are past their retention period. For the checkpoint, this status means that the log has ended.
+            // The leaves are past their retention period. When returned for the checkpoint, this status instead means
+            // that the log has been closed.
             StatusCode::GONE if file_name != CHECKPOINT_PATH => Ok(None),
             status => {
                 let text = String::from_utf8_lossy(response.body());

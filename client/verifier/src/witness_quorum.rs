@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::signed_log::tampered_log_error;
 
-/// The cosignatures that a checkpoint needs in addition to the log's signature. By default, none.
+/// The cosignatures that a checkpoint requires in addition to the log's signature. None are required by default.
 #[derive(Debug, Default)]
 pub struct WitnessQuorum(Option<WitnessPolicy>);
 
@@ -33,7 +33,7 @@ impl WitnessQuorum {
         Ok(Self(Some(policy)))
     }
 
-    /// Returns the log's key if the policy names exactly one log.
+    /// Returns the log's key if the policy lists exactly one log.
     pub fn log_key(&self) -> Option<&NoteVerifier> {
         match self.0.as_ref()?.logs() {
             [log] => Some(&log.key),

@@ -1,8 +1,8 @@
 //! Reads and writes SPIFFE bundle documents and the plain JWK Sets of the Workload API.
 //!
-//! A bundle document is a JWK Set with two extra members. An unsupported key is skipped and reported without affecting
-//! the other keys (bundle specification section 4.1.3). Written documents always have a `keys` array, no `kid` on X.509
-//! entries, and only members that the specification defines.
+//! A bundle document is a JWK Set with two extra members. Unsupported keys are skipped and reported without affecting
+//! the other keys (bundle specification section 4.1.3). Serialized documents always have a `keys` array, omit `kid` on
+//! X.509 entries, and contain only members defined by the specification.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::trust_domain::TrustDomain;
 
 /// Maximum size of a document, enough for a few thousand authorities.
 pub const DOCUMENT_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of keys in a document: far more than any trust domain needs, yet few enough to validate them all.
+/// Maximum number of keys in a document. This is far more than any trust domain needs, but small enough that every key
+/// can be validated.
 pub const DOCUMENT_KEYS_MAX: usize = 4_096;
 /// Longer refresh hints are clamped to this value.
 pub const REFRESH_HINT_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -63,7 +64,7 @@ pub enum DocumentError {
 #[derive(Debug, thiserror::Error)]
 #[error("keys[{index}] of the bundle is unusable")]
 pub struct SkippedKey {
-    /// Its zero-based index in `keys`, or among the blocks of a PEM file.
+    /// The key's zero-based index in `keys`, or its block index in a PEM file.
     pub index: usize,
     /// Why the key was skipped.
     #[source]
@@ -94,7 +95,7 @@ pub enum SkipReason {
     /// The key or its `kid` cannot be used for tokens.
     #[error("key cannot verify tokens")]
     InvalidJwtAuthority(#[source] JwtAuthorityError),
-    /// An earlier key of the same use has the same `kid`.
+    /// An earlier key with the same intended use has the same `kid`.
     #[error("kid {kid:?} is taken by an earlier key")]
     DuplicateKid {
         /// The duplicated key ID.
@@ -130,8 +131,8 @@ impl Bundle {
     /// Parses a bundle document, skipping unsupported keys.
     ///
     /// # Errors
-    /// If the document as a whole is invalid. Skipping every key is not an error: it yields an empty bundle, against
-    /// which no SVID verifies.
+    /// Fails only if the document as a whole is invalid. If every key is skipped, the result is an empty bundle that
+    /// cannot verify any SVID.
     pub fn from_document(
         trust_domain: &TrustDomain,
         document: &[u8],
@@ -165,7 +166,7 @@ impl Bundle {
         to_json(&BundleDocumentJson::from(self))
     }
 
-    /// Writes the plain JWK Set of the JWT keys for the Workload API.
+    /// Serializes the JWT keys as a plain JWK Set for the Workload API.
     #[must_use]
     pub fn jwks_for_workload_api(&self) -> Vec<u8> {
         let keys = self

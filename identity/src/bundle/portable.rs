@@ -1,9 +1,9 @@
-//! Removes the keys from a foreign bundle that would make workloads reject the message that contains it.
+//! Removes keys from a foreign bundle if they would cause workloads to reject the entire message containing the bundle.
 
 use super::{Bundle, JwtAuthority};
 use crate::svid::x509::portability::{PortabilityError, check_portable_anchor, check_portable_key};
 
-/// Maximum number of characters of a key ID in a report. The partner chooses the ID.
+/// Maximum length of a key ID in a report, in characters. Key IDs are controlled by the federation partner.
 const ID_CHARS_MAX: usize = 64;
 
 /// A key that [`Bundle::remove_unportable_keys`] removed.

@@ -9,7 +9,8 @@ use der::{Tag, TagNumber};
 use super::ALT_SIGNATURE_VALUE;
 use crate::svid::x509::structure::{TbsParts, VERSION_3, encode_element, encode_sequence};
 
-/// Returns the preTBSCertificate, which omits extension 74 and the `signature` field with the native algorithm.
+/// Returns the preTBSCertificate, which omits extension 74 and the `signature` field that identifies the native
+/// algorithm.
 ///
 /// # Errors
 /// Only if the lengths overflow.
@@ -17,7 +18,7 @@ pub fn pre_tbs_certificate(tbs: &TbsParts<'_>) -> der::Result<Vec<u8>> {
     assemble(tbs, None, &[])
 }
 
-/// Returns the TBSCertificate without extension 74. It equals the input if that has no such extension.
+/// Returns the TBSCertificate without extension 74. If the extension is not present, the input is returned unchanged.
 ///
 /// # Errors
 /// Only if the lengths overflow.

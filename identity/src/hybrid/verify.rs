@@ -1,8 +1,9 @@
-//! Verifies alternative signatures, on one certificate with [`verify_alternative`] or on a path with [`verify_path`].
+//! Verifies alternative signatures. Use [`verify_alternative`] for a single certificate and [`verify_path`] for a
+//! certification path.
 //!
-//! If an issuer has an alternative key, its certificates must carry an alternative signature by that key. If the anchor
-//! has one, so must every intermediate. A missing signature is rejected like a forged one. Native signatures, validity
-//! and names are always checked separately.
+//! If an issuer has an alternative key, the certificates it issues must carry an alternative signature made with that
+//! key. If the anchor has an alternative key, every intermediate must have one too. A missing signature is treated the
+//! same as an invalid signature. Native signatures, validity and names are always checked separately.
 
 use der::Decode as _;
 use der::asn1::{BitStringRef, ObjectIdentifier};
@@ -27,7 +28,8 @@ pub enum HybridError {
         /// The missing extension.
         oid: ObjectIdentifier,
     },
-    /// An alternative signature extension is marked critical, which verifiers without hybrid support reject.
+    /// An alternative signature extension is marked critical, which would cause verifiers without hybrid support to
+    /// reject the certificate.
     #[error("extension {oid} is critical")]
     CriticalExtension {
         /// The critical extension.
@@ -60,8 +62,8 @@ pub enum HybridError {
 /// Returns the certificate's alternative key as a DER SubjectPublicKeyInfo, if it has one.
 ///
 /// # Errors
-/// [`HybridError::MalformedExtension`] or [`HybridError::UnknownAlgorithm`] if the key is present but unusable. Such a
-/// key must not be treated as absent.
+/// Returns [`HybridError::MalformedExtension`] or [`HybridError::UnknownAlgorithm`] if the key is present but unusable.
+/// An unusable key must not be treated as absent.
 pub fn alternative_spki<'a>(tbs: &TbsParts<'a>) -> Result<Option<&'a [u8]>, HybridError> {
     let Some(extension) = tbs.extension(SUBJECT_ALT_PUBLIC_KEY_INFO) else {
         return Ok(None);
@@ -74,7 +76,7 @@ pub fn alternative_spki<'a>(tbs: &TbsParts<'a>) -> Result<Option<&'a [u8]>, Hybr
     Ok(Some(extension.value))
 }
 
-/// Verifies the alternative signature of `certificate` by the key `issuer_spki`.
+/// Verifies the alternative signature on `certificate` using the key in `issuer_spki`.
 ///
 /// # Errors
 /// See [`HybridError`].
@@ -123,9 +125,9 @@ fn demand<'t, 'a>(
 
 /// Verifies the alternative signatures of a path whose native signatures have been verified.
 ///
-/// `anchor_spkis` holds the alternative keys of all anchors with the same name and native key as the path's anchor.
-/// This prevents a downgrade through a copy of the anchor that lacks extension 72. `path` runs from the certificate
-/// under the anchor to the leaf. Returns true if the whole path is hybrid.
+/// `anchor_spkis` contains the alternative keys of all anchors that have the same name and native key as the path's
+/// anchor. This prevents a downgrade attack using a copy of the anchor without extension 72. `path` starts at the
+/// certificate issued by the anchor and ends at the leaf. Returns true if the whole path is hybrid.
 ///
 /// # Errors
 /// See [`HybridError`].

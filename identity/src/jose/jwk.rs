@@ -1,7 +1,8 @@
 //! Public keys as JSON Web Keys, with conversion to and from DER SubjectPublicKeyInfo.
 //!
-//! In a [`Jwk`], an elliptic-curve point is on its curve and an RSA modulus has 2048 to 8192 bits. The conversions are
-//! inverses, so equal keys have equal encodings. Callers handle `use`, `kid` and other metadata members.
+//! A [`Jwk`] guarantees that an elliptic-curve point lies on its curve and that an RSA modulus is 2048 to 8192 bits
+//! long. The conversions round-trip, so equal keys have equal encodings. Callers handle `use`, `kid` and other metadata
+//! members.
 
 use aws_lc_rs::signature::{self, ParsedPublicKey, VerificationAlgorithm};
 use base64::Engine as _;
@@ -20,9 +21,9 @@ const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const ED25519: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
 
-/// From the minimum of RFC 7518 section 3.3 to the maximum that our verifier supports.
+/// Accepted RSA key sizes, from the minimum required by RFC 7518 section 3.3 to the maximum that our verifier supports.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
-/// Members that only a private or symmetric key has (RFC 7518 section 6).
+/// Members that only appear in private or symmetric keys (RFC 7518 section 6).
 const PRIVATE_MEMBERS: [&str; 8] = ["d", "p", "q", "dp", "dq", "qi", "oth", "k"];
 
 /// The elliptic curves that JWS signs with.
@@ -111,7 +112,7 @@ pub enum JwkError {
         /// Its name in the JSON object.
         member: &'static str,
     },
-    /// The key contains private members, so publishing it has compromised it.
+    /// The key was published with private members and is therefore compromised.
     #[error("key carries the private member {member:?}")]
     HasPrivateMember {
         /// Its name in the JSON object.
@@ -131,7 +132,7 @@ pub enum JwkError {
     InvalidSpki,
 }
 
-/// The members of a JWK that describe the key itself, in the order in which they are written.
+/// The JWK members that describe the key itself, in serialization order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct JwkMembers {
     kty: &'static str,
@@ -157,7 +158,7 @@ impl Jwk {
     /// Reads the key members of a JWK.
     ///
     /// # Errors
-    /// If a member is missing or malformed, or the key type is not supported.
+    /// Fails if a member is missing or malformed, or if the key type is not supported.
     pub fn from_object(object: &JsonObject) -> Result<Self, JwkError> {
         let member = |member| -> Result<Vec<u8>, JwkError> {
             let Some(JsonNode::String(text)) = object.get(member) else {
@@ -198,8 +199,8 @@ impl Jwk {
     /// Parses a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::InvalidSpki`] if the encoding is invalid or the algorithm is unknown, or another variant if the key
-    /// itself is invalid.
+    /// Returns [`JwkError::InvalidSpki`] if the encoding is invalid or the algorithm is unknown, and other variants if
+    /// the key itself is invalid.
     pub fn from_spki(spki: &[u8]) -> Result<Self, JwkError> {
         let info = SubjectPublicKeyInfoRef::from_der(spki).map_err(|_| JwkError::InvalidSpki)?;
         let key = info
@@ -323,7 +324,7 @@ impl Jwk {
     /// Encodes the key as a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// [`JwkError::InvalidSpki`] if encoding fails, which cannot happen for a parsed key.
+    /// Returns [`JwkError::InvalidSpki`] if encoding fails, which cannot happen for a parsed key.
     pub fn to_spki(&self) -> Result<Vec<u8>, JwkError> {
         self.encode_spki().map_err(|_| JwkError::InvalidSpki)
     }

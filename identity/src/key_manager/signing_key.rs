@@ -1,7 +1,7 @@
 //! Private keys held in memory.
 //!
 //! A [`SigningKey`] never prints its private key. Exported copies are zeroized on drop, and the cryptographic library
-//! zeroizes its own.
+//! zeroizes its internal copy.
 
 use std::fmt;
 
@@ -56,7 +56,7 @@ impl SigningKey {
     /// Parses a PKCS#8 key of a known type.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] unless the input is exactly one key of that type.
+    /// Returns [`KeyError::Malformed`] unless the input is exactly one key of the given type.
     pub fn from_pkcs8(algorithm: KeyAlgorithm, pkcs8: &[u8]) -> Result<Self, KeyError> {
         // The library ignores trailing data, so reject it here.
         der::asn1::AnyRef::from_der(pkcs8).map_err(|_| KeyError::Malformed)?;
@@ -85,7 +85,7 @@ impl SigningKey {
     /// Parses a PKCS#8 key, detecting its type.
     ///
     /// # Errors
-    /// [`KeyError::Malformed`] unless the input is exactly one key of a supported type.
+    /// Returns [`KeyError::Malformed`] unless the input is exactly one key of a supported type.
     pub fn from_any_pkcs8(pkcs8: &[u8]) -> Result<Self, KeyError> {
         KeyAlgorithm::ALL
             .into_iter()

@@ -1,10 +1,10 @@
 //! Building and verifying JWT-SVIDs.
 //!
 //! A token is verified against the bundle of its subject's trust domain, and its algorithm is checked before anything
-//! else. The verifier must name an audience; an empty one cannot be represented.
+//! else. The verifier must specify an audience, and the type system rules out an empty audience.
 //!
-//! This module holds no keys. The caller signs between [`jwt_signing_input`] and
-//! [`JwtSigningInput::into_signed_token`].
+//! This module does not handle private keys. The caller signs the output of [`jwt_signing_input`] and passes the
+//! signature to [`JwtSigningInput::into_signed_token`].
 
 mod audience;
 mod issue;

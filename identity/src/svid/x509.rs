@@ -1,8 +1,8 @@
 //! Building and verifying X.509-SVIDs (X509-SVID, RFC 5280).
 //!
-//! This module encodes the certificates of authorities, leaves and cluster peers, and the requests for them. Building
-//! and signing are separate steps, so a certificate's hash is known before any key is used. Every verifier in the
-//! system, including TLS, goes through [`verify_x509_svid_with_policy`].
+//! This module encodes authority, leaf and cluster peer certificates, as well as their signing requests. Building and
+//! signing are separate steps, so a certificate's hash is known before any key is used. Every verifier in the system,
+//! including TLS, goes through [`verify_x509_svid_with_policy`].
 
 pub mod anchor;
 pub mod authority;

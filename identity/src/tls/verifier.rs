@@ -30,7 +30,7 @@ pub enum PeerRejected {
     /// Its chain is not a valid X.509-SVID.
     #[error("peer did not present a valid X.509-SVID")]
     Svid(#[from] X509SvidError),
-    /// Its chain does not belong to a server of this cluster.
+    /// The peer's chain does not belong to a server of this cluster.
     #[error("peer is not a server of this cluster")]
     NotClusterServer(#[from] PeerCertificateError),
     /// It is authenticated but not authorized.
@@ -44,9 +44,9 @@ pub enum PeerRejected {
 pub enum PeerVerification {
     /// Against trust bundles, as between workloads.
     Bundles(BundleTrustPolicy),
-    /// Against the cluster's own authorities, as between servers, agents and operator tools.
+    /// Verifies against the cluster's own authorities. Used between servers, agents and operator tools.
     Cluster(ClusterAuthoritiesPolicy),
-    /// Against the trust-domain key, as between the servers of a cluster.
+    /// Verifies against the trust-domain key. Used between the servers of a cluster.
     TrustDomainKey {
         /// The trust anchors for peer certificates.
         trust_domain_key: Arc<dyn TrustDomainKeySource>,
@@ -155,7 +155,7 @@ impl ClientCertVerifier for ChainVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // No hints: bundles change, and clients have only one identity anyway.
+        // Send no CA hints, because bundles change and clients have only one identity anyway.
         &[]
     }
 

@@ -43,8 +43,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Must be called before each attempt. Resets the backoff when resumption starts, since renewal failures do not
-    /// predict its outcome.
+    /// Must be called before each attempt. Resets the backoff when resumption starts, since earlier renewal failures do
+    /// not mean that resumption will fail.
     pub(super) fn begin_step(&mut self, step: IdentityStep) {
         let resumes = step == IdentityStep::Resume;
         if resumes && !self.resumes {
@@ -72,13 +72,13 @@ impl AttemptHistory {
         };
         let (reason, is_unverified_server) = failure.into_retry_reason()?;
         self.log_failure(step, &reason);
-        // A shed attempt does not count as a failure: the backoff would outlast the overload, and repeated failures
-        // make the agent open a connection to fetch the bundle again.
+        // An attempt dropped by load shedding does not count as a failure. Otherwise the backoff would outlast the
+        // overload, and repeated failures would make the agent open another connection to refetch the bundle.
         Ok(hint.or_else(|| self.record_failure(is_unverified_server, jitter_seed)))
     }
 
-    /// Returns the delay before the next attempt, or `None` to fetch a new bundle immediately. Backoff is only for
-    /// unavailable servers.
+    /// Returns the delay before the next attempt, or `None` to fetch a new bundle immediately. Backoff applies only
+    /// when servers are unavailable.
     fn record_failure(&mut self, is_unverified_server: bool, jitter_seed: u64) -> Option<Duration> {
         let pause = self.backoff.next_delay(jitter_seed);
         let failures = self.backoff.consecutive_failures();
@@ -91,17 +91,17 @@ impl AttemptHistory {
 
 pub(super) enum AttemptFailure {
     Retryable(String),
-    /// The server shed the request, and asks for a retry after this delay.
+    /// The server is overloaded and requested a retry after this delay.
     Overloaded(Duration),
-    /// The bundle does not verify the server. A retry may succeed with a newer bundle.
+    /// The server cannot be verified with the current bundle. A retry may succeed with a newer bundle.
     UnverifiedServer(String),
     /// The evidence cannot be obtained or confirmed now. An existing SVID can be renewed without it.
     EvidenceUnconfirmed(String),
-    /// The SVID expired before it was renewed, so it has to be resumed.
+    /// The SVID expired before it was renewed, so the agent must resume.
     SvidExpired,
     /// Servers currently reject the agent. It keeps serving from its cache.
     Refused(RefusalReason),
-    /// Like `Refused`, and the servers' trust-domain key differs from the pinned one.
+    /// Like `Refused`, but the servers' trust-domain key also differs from the pinned key.
     RefusedByUnverifiedServer(RefusalReason),
     /// Operator action is required.
     Fatal(FatalAgentError),
@@ -120,7 +120,7 @@ impl AttemptFailure {
         }
     }
 
-    /// Returns the reason and whether the server could not be verified, or the fatal error.
+    /// Returns the retry reason and whether server verification failed. Returns an error if the failure is fatal.
     fn into_retry_reason(self) -> Result<(String, bool), FatalAgentError> {
         match self {
             Self::Retryable(reason) | Self::EvidenceUnconfirmed(reason) => Ok((reason, false)),

@@ -41,7 +41,7 @@ impl RefusalReason {
         }
     }
 
-    /// Creates the reason for a pinned trust-domain key that differs from the servers'.
+    /// Creates the reason for a mismatch between the pinned trust-domain key and the servers' key.
     pub fn trust_domain_key_mismatch(state: &AgentState, agent: &SpiffeId) -> Self {
         let reason = "the trust-domain key was replaced while this agent was offline, or another party is impersonating the servers";
         Self::with_join_token_remedy(reason.to_owned(), state, agent)
@@ -67,7 +67,7 @@ impl fmt::Display for RefusalReason {
     }
 }
 
-/// The current rejection by servers, if any. Clones share state.
+/// The reason why the servers currently reject the agent, if any. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub struct CurrentServerRefusal(Arc<ArcSwapOption<RefusalReason>>);
 

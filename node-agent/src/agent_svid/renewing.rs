@@ -26,8 +26,8 @@ use crate::{
 impl AgentSvidManager {
     /// Returns the key for the next request: a new one, or the current one if a new key cannot be saved.
     ///
-    /// All requests to replace one SVID use the same key. A server may process an earlier request after a later one has
-    /// completed, and then identifies the agent by the earlier request's key, which must still exist.
+    /// All requests to replace a given SVID use the same key. A server may process an earlier request after a later one
+    /// has completed. It then identifies the agent by the earlier request's key, so that key must still exist.
     pub(super) fn key_for_next_request(
         &mut self,
         identity: &StoredIdentity,
@@ -77,8 +77,8 @@ impl AgentSvidManager {
                 .and_then(issued_chain),
             Err(status) => match agent_denial(&status) {
                 Some(denial) => return Err(self.handle_denial(denial, &status).await),
-                // Either the agent restarted after using an SVID that it could not save, or servers lost the authority
-                // that signed this one.
+                // Either the agent restarted after using an SVID that it could not save, or the servers lost the
+                // authority that signed the current SVID.
                 None if is_svid_rejected(&status) => return self.resume(identity).await,
                 None => return Err(AttemptFailure::from_status(&status)),
             },

@@ -1,7 +1,7 @@
 //! Resumes the agent's identity after its SVID has expired.
 //!
-//! The agent signs a nonce with its last key. The proof is bound to the TLS connection and is useless on any other. The
-//! next SVID's key is on disk before the request is sent.
+//! The agent signs a nonce with its last key. The proof is bound to the TLS connection and cannot be replayed on
+//! another connection. The next SVID's key is on disk before the request is sent.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -76,8 +76,8 @@ impl AgentSvidManager {
         self.attest_instead(identity, reason).await
     }
 
-    /// Handles rejection of all of the agent's keys. Attests again if there is unused evidence, and otherwise retries,
-    /// since the servers may have lost data that will be restored.
+    /// Handles the case where all of the agent's keys were rejected. Attests again if there is unused evidence.
+    /// Otherwise retries, since the servers may have lost data that will be restored.
     async fn attest_instead(
         &mut self,
         identity: &StoredIdentity,
@@ -142,7 +142,7 @@ impl AgentSvidManager {
             agent_id: agent_id.clone(),
         };
         let nonce = client.get_resume_nonce(request).await?.into_inner().nonce;
-        // If the connection is re-established after this point, the nonce is invalid on it and the next attempt starts
+        // If the connection is re-established after this point, the nonce becomes invalid and the next attempt starts
         // over.
         let bound = exporter
             .lock()
@@ -180,8 +180,8 @@ fn prove(
     Ok((key.sign(&message).map_err(broken)?, key.spki_der().to_vec()))
 }
 
-/// Returns true if the server rejected the key. A rejected nonce only indicates a lost connection, and a superseded
-/// SVID that another server has just resumed the agent.
+/// Returns true if the server rejected the key. A rejected nonce only means that the connection was lost, and a
+/// superseded SVID means that another server has just resumed the agent.
 fn is_refusal(status: &Status) -> bool {
     let code = mintmark_error_code(status);
     let passes = matches!(code.as_deref(), Some("MM-1210" | SVID_SUPERSEDED_CODE));

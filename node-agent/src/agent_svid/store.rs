@@ -164,7 +164,7 @@ impl IdentityStore {
     /// Loads the identity, if any. Its certificate may match the current or the next key.
     ///
     /// # Errors
-    /// Fails if it is unreadable, damaged, or from another trust domain.
+    /// Fails if the stored identity is unreadable, corrupt, or from another trust domain.
     pub fn load(&self) -> Result<Option<StoredIdentity>, IdentityStoreError> {
         let Some(bytes) = self.read(&self.record)? else {
             return Ok(None);
@@ -249,8 +249,8 @@ impl IdentityStore {
         Ok(fresh)
     }
 
-    /// Returns the keys by which a server may know this agent: the current one, and the next one, whose certificates
-    /// may have been lost in transit.
+    /// Returns the keys that a server may have on record for this agent: the current key, and the next key, whose
+    /// certificates may have been lost in transit.
     ///
     /// # Errors
     /// Fails if a key cannot be read.
@@ -301,8 +301,8 @@ impl IdentityStore {
         self.promote()
     }
 
-    /// Removes the next key if it equals the current one. A crash during [`Self::promote`] leaves that state, and the
-    /// key would be certified again.
+    /// Removes the next key if it equals the current key. This can happen after a crash during [`Self::promote`], and
+    /// would cause the same key to be certified again.
     fn drop_promoted(&self) -> Result<(), IdentityStoreError> {
         let [present, next] = [&self.key, &self.next_key_path].map(|path| self.read(path));
         let (present, next) = (present?.map(SecretBytes::new), next?.map(SecretBytes::new));

@@ -1,7 +1,7 @@
 //! Schedules early replacement of the agent's SVID when servers have seen a newer one.
 //!
-//! This happens when two servers each issue an SVID and the agent receives the earlier one. Repeated replacements back
-//! off, so that two nodes sharing an identity do not supersede each other in a tight loop.
+//! This happens when two servers each issue an SVID and the agent receives the earlier SVID. Backoff is applied to
+//! repeated replacements, so that two nodes sharing an identity do not supersede each other in a tight loop.
 
 use std::time::Duration;
 

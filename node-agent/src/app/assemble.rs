@@ -194,7 +194,8 @@ impl AgentContext {
         (lock, failure)
     }
 
-    /// Starts the tasks that track the trust bundle and save the statement that restored servers can recover from.
+    /// Starts the tasks that track the trust bundle and save the signed statement used for recovery after a server
+    /// restore.
     fn learn(
         &self,
         trust: ServerTrust,
@@ -271,7 +272,7 @@ impl AgentContext {
         }
     }
 
-    /// Reports the agent ready after its first update. From then on, it keeps the pin of the trust-domain key current.
+    /// Marks the agent as ready after its first update, and then keeps the trust-domain key pin up to date.
     async fn first_update(
         self,
         pending_condition: PendingCondition,
@@ -281,7 +282,7 @@ impl AgentContext {
         let mut states = self.cache.watch();
         let mut connected = self.connected.subscribe();
         let stop = tasks.cancellation_token();
-        // Here and below, a wait fails only if its sender is gone: the agent is shutting down.
+        // This wait and those below fail only if the sender was dropped, which means that the agent is shutting down.
         tokio::select! {
             known = states.wait_for(|state| state.position.is_some()) => if known.is_err() { return },
             () = stop.cancelled() => return,

@@ -110,8 +110,8 @@ fn lock(host: &Host, data_dir: &Path) -> Result<Box<dyn DiskLock>, StartError> {
         })
 }
 
-/// Builds the configured attestor. It is optional for an agent that has an identity, whose token file may have been
-/// deleted.
+/// Builds the configured attestor. It is optional if the agent already has an identity, because the token file may have
+/// been deleted.
 fn attestor(
     host: &Host,
     config: &Config,
@@ -145,7 +145,7 @@ fn cache_writer(
     let empty = AgentState::new(config.trust_domain.clone());
     let file = config.data_dir.join("cache.sealed");
     let without = |empty: AgentState| {
-        // Remove the old file, or it could restore withdrawn SVIDs if the key is configured again.
+        // Remove the old file. Otherwise it could restore withdrawn SVIDs if the key is configured again.
         match host.disk.remove_file(&file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::error!(code = %code::DISK, %error, "failed to remove the old cache");

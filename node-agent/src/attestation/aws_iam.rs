@@ -65,7 +65,7 @@ impl NodeAttestor for Attestor {
     }
 
     async fn payload(&self) -> Result<SecretBytes, NoEvidence> {
-        // Fail before a server is involved, and let `doctor` see it.
+        // Fail before contacting a server, so that `doctor` can also detect the problem.
         evidence(self.credentials().await.map(|_| b"{}".to_vec()))
     }
 

@@ -20,7 +20,7 @@ const METHOD: &str = "aws_iid";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSettings {
-    /// The URL of the metadata service, if it is not the usual one.
+    /// Overrides the default URL of the metadata service.
     pub ec2_metadata_endpoint: Option<String>,
     /// Set to false to send only the document, for servers that cannot reach STS. The instance can then attest only once.
     pub fresh_evidence: Option<bool>,
@@ -94,7 +94,7 @@ impl NodeAttestor for Attestor {
             let document = imds.instance_identity("document").await?;
             let rsa2048 = imds.instance_identity("rsa2048").await?;
             if self.settings.fresh_evidence {
-                // Fail before a server is involved, and let `doctor` see it.
+                // Fail before contacting a server, so that `doctor` can also detect the problem.
                 imds.instance_identity_credentials().await?;
             }
             Ok(json!({

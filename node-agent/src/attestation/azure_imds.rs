@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{NoEvidence, NodeAttestor};
 
-/// The server is waiting for the response, and can download the intermediates itself.
+/// Kept short because the server is waiting for the response and can download the intermediates itself.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `[attestation.azure_imds]`

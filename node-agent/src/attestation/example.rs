@@ -1,4 +1,4 @@
-//! Attestation by a key that servers know: the example in `docs/extending.md`.
+//! Node attestation with a key that is known to the servers. This is the example from `docs/extending.md`.
 
 use async_trait::async_trait;
 use mintmark_identity::{key_manager::SigningKey, secret::SecretBytes};

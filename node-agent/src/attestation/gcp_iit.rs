@@ -1,6 +1,6 @@
 //! Node attestation with the instance identity token of a Compute Engine VM.
 //!
-//! The token's audience covers the server's challenge and the agent's key, so it is useless to anyone else.
+//! The token's audience is bound to the server's challenge and the agent's key, so no other party can reuse the token.
 
 use async_trait::async_trait;
 use mintmark_cloud::gcp::{
@@ -90,7 +90,8 @@ impl NodeAttestor for Attestor {
         METHOD
     }
 
-    /// Queries the metadata server first, so that `doctor` tests it and no server waits for a VM that cannot answer.
+    /// Queries the metadata server up front, so that `doctor` exercises it and servers do not wait on a VM that cannot
+    /// answer the challenge.
     async fn payload(&self) -> Result<SecretBytes, NoEvidence> {
         let checked = self.0.check_service_account().await;
         checked.map_err(|error| self.no_evidence(&error))?;

@@ -1,6 +1,7 @@
 //! Node attestation with a join token.
 //!
-//! The token never appears in logs or errors. The key that it gets bound to must already be on disk (`agent_svid`).
+//! The token never appears in logs or errors. The key to which the token will be bound must already be on disk
+//! (`agent_svid`).
 
 use async_trait::async_trait;
 use mintmark_identity::secret::SecretBytes;

@@ -1,6 +1,6 @@
 //! The single list of attestors that a configuration can select.
 //!
-//! An agent uses at most one. Join tokens are configured outside `[attestation]`.
+//! An agent uses at most one attestor. Join tokens are configured outside `[attestation]`.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Node attestation by TPM endorsement key.
 //!
-//! The decrypted secret never leaves the agent. The response is a hash of it and the agent's key, so a server cannot use
-//! the agent to answer another verifier's challenge.
+//! The decrypted secret never leaves the agent. The response is a hash of the secret and the agent's key, so a server
+//! cannot use the agent to answer another verifier's challenge.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,8 @@
 //! Node attestation with an existing certificate (`mintmark_identity::x509pop`), from files or from another agent's
 //! Workload API.
 //!
-//! The source is read for each attestation, because the certificate is renewed there. A challenge is always signed with
-//! the key of the certificate that was presented.
+//! The source is reread for each attestation to pick up renewed certificates. A challenge is always signed with the key
+//! of the certificate that was presented.
 
 use std::{
     fmt,
@@ -262,7 +262,7 @@ impl NodeAttestor for X509PopAttestor {
         true
     }
 
-    /// Uses the certificate's source, because the certificate itself is renewed.
+    /// Identifies the certificate's source, because the certificate itself changes on renewal.
     fn fingerprint(&self) -> String {
         let (X509PopSettings::Files {
             certificate: source,

@@ -1,7 +1,7 @@
 //! Authenticates callers on the broker socket.
 //!
-//! Both sides present an X.509-SVID over TLS, and only configured brokers can reach any service. A request that passes
-//! carries its broker's `permissions`.
+//! Both sides present an X.509-SVID over TLS, and only configured brokers can reach any service. The broker's
+//! `permissions` are attached to each accepted request.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -101,7 +101,7 @@ impl BundleSource for OwnBundle {
 /// Builds the mutual TLS configuration, which is used even on a Unix socket. The agent presents its own SVID.
 ///
 /// # Errors
-/// If the TLS library rejects the configuration, which does not happen in practice.
+/// Fails if the TLS library rejects the configuration, which does not happen in practice.
 pub fn broker_tls(context: &AgentContext) -> Result<ServerConfigSource, TlsConfigError> {
     let workloads = BundleTrustPolicy {
         bundles: Arc::new(OwnBundle(context.cache.clone())),

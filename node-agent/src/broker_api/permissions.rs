@@ -1,8 +1,8 @@
 //! The configured permissions of each broker.
 //!
-//! Anything not listed is denied, and a broker never receives an identity that leads to privileges. `guard`
-//! authenticates the broker, and `local_api::represented_workload` checks that its process still has the identity that
-//! it presented.
+//! Anything not listed is denied, and a broker never receives an identity that confers privileges. `guard`
+//! authenticates the broker, and `local_api::represented_workload` checks that the broker's process still has the
+//! identity that it presented.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -38,7 +38,7 @@ impl BrokerPermission {
         entry: &RegistrationEntry,
         privileged_ids: &BTreeSet<SpiffeId>,
     ) -> bool {
-        // Servers of release 0.3 report no privileged IDs, but their entries carry these flags.
+        // Release 0.3 servers do not report privileged IDs, but their entries carry these flags.
         let has_rights =
             entry.admin || entry.downstream || privileged_ids.contains(&entry.spiffe_id);
         let is_in = |scope: &Scope| scope.contains_id(&entry.spiffe_id);

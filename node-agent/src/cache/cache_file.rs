@@ -1,9 +1,9 @@
 //! Persists the cache in an encrypted file, so that a restarted agent serves the same SVIDs immediately. The file is
 //! read at startup, and changes are appended.
 //!
-//! - [`CacheFileWriter::watch_saved_cache_position`] reports a position only after everything up to it, especially
-//!   denials, is durable or the stale file is removed.
-//! - A damaged file is discarded with a warning, and never stops the agent.
+//! - [`CacheFileWriter::watch_saved_cache_position`] reports a position only after all changes up to that position,
+//!   including denials, are durable, or after the stale file has been removed.
+//! - A corrupt file is discarded with a warning and does not stop the agent.
 
 use std::{
     io,
@@ -33,7 +33,7 @@ use crate::{code, server_tls::OwnSvid};
 
 /// A file smaller than this loads quickly and is never compacted.
 const COMPACT_BYTES_MIN: usize = 1 << 20;
-/// A file is rewritten when it has grown to this many times its size after the last rewrite.
+/// The file is rewritten once it has grown by this factor since the last rewrite.
 const COMPACT_FACTOR: usize = 4;
 
 /// The position and bundle sequence up to which the cache is persisted.
@@ -42,7 +42,7 @@ pub struct SavedCachePosition {
     /// Position in the cluster's history up to which the file is complete.
     pub position: ServerPosition,
     pub bundle_sequence: u64,
-    /// Whether no workload SVID at that position was signed by a tainted authority.
+    /// Whether all workload SVIDs at that position were signed by untainted authorities.
     pub is_free_of_tainted_svids: bool,
 }
 
@@ -229,7 +229,7 @@ impl CacheFileWriter {
         }
     }
 
-    /// Returns true if the file exists or is not supposed to.
+    /// Returns true if the file exists, or if no file is expected.
     fn is_settled(&self, state: &AgentState) -> bool {
         let is_kept = self.cache_file.is_some() && self.agent.is_some() && state.denial.is_none();
         !is_kept || self.written.is_some()
@@ -294,7 +294,7 @@ impl CacheFileWriter {
         let mut sealer = FrameSealer::new(&place.key, salt, &context).map_err(io::Error::other)?;
         let (disk, path) = (Arc::clone(&self.host.disk), place.file.clone());
         let (empty, snapshot) = (self.empty_state.clone(), state.clone());
-        // Encoding all entries takes too long for a thread that also serves workloads.
+        // Encoding all entries is too slow to run on a thread that also serves workloads.
         let write = move || {
             let mut file = sealer.header();
             for frame in CacheFrame::snapshot(&empty, &snapshot) {

@@ -6,8 +6,8 @@ use rpds::RedBlackTreeMapSync;
 
 /// The log holds at least this many changes.
 const CHANGES_MIN: usize = 64;
-/// The log holds one change for this many entries. A reader that falls further behind compares all
-/// entries, which then costs at most this many comparisons per change.
+/// Ratio of cached entries to retained changes. A reader that falls further behind compares all entries, which then
+/// costs at most this many comparisons per change.
 const ENTRIES_PER_CHANGE: usize = 8;
 
 /// The most recent changes by sequence number.
@@ -25,13 +25,13 @@ impl ChangeLog {
         }
     }
 
-    /// The changes after `earlier`, or `None` unless this log still holds the last record of `earlier`.
+    /// Returns the changes made after `earlier`, or `None` if this log no longer contains the last record of `earlier`.
     pub(super) fn since<'a>(
         &'a self,
         earlier: &Self,
     ) -> Option<impl Iterator<Item = &'a EntryId> + use<'a>> {
         let (&last, record) = earlier.0.last()?;
-        // Clones share their records, so the address tells a descendant from an unrelated log.
+        // Clones share their records, so pointer equality distinguishes a descendant from an unrelated log.
         let is_descendant = std::ptr::eq(self.0.get(&last)?, record);
         is_descendant.then(|| self.0.range(last..).skip(1).map(|(_, id)| id))
     }

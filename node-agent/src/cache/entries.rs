@@ -1,7 +1,7 @@
 //! The registration entries that this agent may serve, indexed for matching by selectors.
 //!
-//! Each entry appears in the selector index exactly once. Matches are ordered oldest first, then by ID, and contain
-//! each non-empty hint once.
+//! Each entry appears in the selector index exactly once. Matches are ordered oldest first, then by ID, and are
+//! deduplicated by non-empty hint.
 
 use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
@@ -20,12 +20,11 @@ pub struct CachedEntry {
     pub entry: Arc<RegistrationEntry>,
     /// When this revision of it reached the agent.
     pub received_at: Timestamp,
-    /// Distinguishes versions of the entry as received here. A response to a request made for an earlier version is
-    /// dropped.
+    /// A locally assigned version number for the entry. Responses to requests made for an earlier version are dropped.
     pub arrival_number: u64,
     /// Whether other nodes serve this entry too. Its SVID is then issued on first use only.
     pub is_shared: bool,
-    /// Until when the SVID is renewed because a local workload used it.
+    /// The time until which the SVID is kept renewed, based on its last use by a local workload.
     pub in_use_until: Option<Timestamp>,
 }
 
@@ -54,8 +53,8 @@ pub struct NearMatch {
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct CachedEntries {
     by_id: RedBlackTreeMapSync<EntryId, CachedEntry>,
-    /// Each entry under one of its selectors: a caller without that one cannot match. The least
-    /// used one is chosen, because thousands of entries may share a namespace or a group.
+    /// Indexes each entry by one of its selectors, since a caller without that selector cannot match. The least common
+    /// selector is chosen, because thousands of entries may share a namespace or a group.
     by_selector: EntryIndex<Selector>,
     by_expiry: EntryIndex<Timestamp>,
 }
@@ -140,7 +139,7 @@ impl CachedEntries {
         self.by_id.remove_mut(id)
     }
 
-    /// The entries that a lookup has to compare with these selectors.
+    /// Returns the candidate entries that must be compared with these selectors.
     pub(super) fn candidates(&self, selectors: &Selectors) -> Vec<&CachedEntry> {
         let ids = selectors.iter().flat_map(|one| self.by_selector.get(one));
         ids.filter_map(|id| self.by_id.get(id)).collect()
@@ -202,7 +201,7 @@ impl CachedEntries {
                 entry: held.clone(),
                 missing: held.entry.missing_selectors(caller_selectors),
             })
-            // Every pod on the node may have an entry for its own UID. Those of other pods can never match.
+            // Every pod on the node may have an entry for its own UID. Entries for other pods can never match.
             .filter(|near| {
                 !near
                     .missing

@@ -3,8 +3,9 @@
 //! The header holds a version and a random salt. The file key is derived from the cache key and the salt, so the frame
 //! number can serve as the nonce.
 //!
-//! - Frames are read back in order and unmodified, or not at all.
-//! - A tail torn by a crash (truncated, or with zeroed blocks) is dropped. Any other decryption failure is damage.
+//! - Frames that were modified or reordered are never returned to the reader.
+//! - A torn tail left by a crash (truncated, or with zeroed blocks) is dropped. Any other decryption failure is treated
+//!   as corruption.
 //! - A file that was loaded is never appended to, so no nonce is reused.
 
 use aws_lc_rs::{
@@ -15,11 +16,11 @@ use zeroize::Zeroizing;
 
 /// A file with another version is treated as damaged, and the cache is rebuilt.
 pub const FORMAT_VERSION: u16 = 1;
-/// Bytes of the cache key and of a file's salt.
+/// Length in bytes of the cache key and of a file's salt.
 pub const KEY_LEN: usize = 32;
 /// The smallest unit that a disk writes atomically.
 const DISK_BLOCK_LEN: usize = 512;
-/// Maximum frame size, several times that of an entire cache.
+/// Maximum frame size, which is several times the size of an entire cache.
 pub const FRAME_MAX: usize = 64 << 20;
 
 const MAGIC: [u8; 6] = *b"MMKAGC";
@@ -138,7 +139,8 @@ impl FrameSealer {
         Ok(opened)
     }
 
-    /// Returns a frame's nonce and associated data, which covers its number and length, the version and the context.
+    /// Returns a frame's nonce and associated data. The associated data covers the frame number and length, the version
+    /// and the context.
     fn frame(&self, number: u64, length: u32) -> (Nonce, Aad<Vec<u8>>) {
         let mut nonce = [0_u8; NONCE_LEN];
         for (to, from) in nonce.iter_mut().rev().zip(number.to_le_bytes()) {
@@ -208,7 +210,7 @@ pub fn open(
 /// A sealed frame and the remaining bytes.
 type FrameAndRest<'a> = (&'a [u8], &'a [u8]);
 
-/// Splits the first frame off; `None` when the file ends inside it.
+/// Splits off the first frame. Returns `None` if the frame is truncated.
 fn next_frame(rest: &[u8]) -> Result<Option<FrameAndRest<'_>>, FrameError> {
     let Some((length, body)) = rest.split_first_chunk::<LENGTH_LEN>() else {
         return Ok(None);
@@ -220,9 +222,9 @@ fn next_frame(rest: &[u8]) -> Result<Option<FrameAndRest<'_>>, FrameError> {
     Ok(body.split_at_checked(length))
 }
 
-/// Returns true if the undecryptable frame at `offset` was torn by a power cut. The file may already have its new
-/// length, with unwritten blocks reading as zeros, which ciphertext blocks never do. Only the last frame can be torn,
-/// since any earlier one was durable.
+/// Returns true if the undecryptable frame at `offset` was torn by a power failure. The file may already have been
+/// extended, so unwritten blocks read as zeros, whereas ciphertext blocks are never all zeros. Only the last frame can
+/// be torn, because earlier frames were already durable.
 fn is_torn(offset: usize, rest: &[u8], after: &[u8]) -> bool {
     let (in_first_block, others) = rest.split_at(
         rest.len()

@@ -1,4 +1,4 @@
-//! A secondary index over entry IDs, built on persistent maps so that cloning it costs nothing.
+//! A secondary index over entry IDs, built on persistent maps so that it is cheap to clone.
 
 use std::ops::RangeBounds;
 

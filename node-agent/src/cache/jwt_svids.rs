@@ -104,7 +104,7 @@ impl JwtSvidCache {
     ) -> Result<IssuedToken, IssueError> {
         let fetch = |limit| within(limit, issuer.issue_jwt(entry, audience, None));
         if entry.entry.jwt_svid_include_jti {
-            // Verifiers use the `jti` to accept each token only once, so none is handed out twice.
+            // Verifiers use the `jti` to accept each token only once, so never return the same token twice.
             return fetch(FETCH_TIMEOUT).await;
         }
         let key = (entry.entry.id.clone(), audience.clone());
@@ -117,17 +117,18 @@ impl JwtSvidCache {
             key: &key,
         };
         let _turn = turn.lock().await;
-        // Another caller may have fetched it while this one waited for its turn.
+        // Another caller may have fetched the token while we were waiting.
         match self.find(&key, entry.arrival_number, now()) {
             CacheLookup::Fresh(token) => Ok(token),
             CacheLookup::Old(old) => {
-                // Keep other callers from waiting for an unresponsive server, now or soon after a failure.
+                // Postpone the next refresh, so that other callers do not wait on an unresponsive server during this
+                // fetch or shortly after a failure.
                 self.postpone(&key, now());
                 match fetch(REFRESH_TIMEOUT).await {
                     Ok(token) => Ok(self.put(key.clone(), entry.arrival_number, token)),
                     Err(error) if error.is_temporary() && now() < old.expires_at => {
                         let (spiffe_id, entry_id) = (&entry.entry.spiffe_id, &entry.entry.id);
-                        // Callers choose the audiences, of which there may be many.
+                        // Limit logging, because callers can request any number of different audiences.
                         if self.lines.may_log(entry_id.as_str()) {
                             tracing::warn!(%error, %spiffe_id, %entry_id, "serving an older JWT-SVID");
                         }
@@ -202,8 +203,8 @@ impl JwtSvidCache {
         token
     }
 
-    /// Removes tokens that have expired, or whose entry changed or was deleted, whose authority was withdrawn, or whose
-    /// issuer is outdated.
+    /// Removes a token if it has expired, its entry was changed or deleted, its authority was withdrawn, or its issuer
+    /// is outdated.
     pub fn remove_invalid(&self, state: &AgentState, now: Timestamp) {
         let issuer = state.defaults.jwt_issuer.as_deref();
         let is_of_issuer = |token: &IssuedToken| issuer.is_none_or(|now| token.issuer == now);
@@ -231,7 +232,7 @@ struct FetchGuard<'a> {
 impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
         self.jwt_svid_cache.with(|inner| {
-            // Two handles are left when this is the last caller: the table's and its own.
+            // If this is the last caller, only two handles remain: the table's and this guard's.
             if inner
                 .fetching
                 .get(self.key)

@@ -23,7 +23,7 @@ use super::{
     state::{AgentState, CachedSvid, CertificateInputs, ServerPosition, TrustDomainDefaults},
 };
 
-/// How many entries, with their SVIDs, one frame of a snapshot holds. This keeps it below `FRAME_MAX`.
+/// Number of entries, including their SVIDs, per snapshot frame. This keeps each frame below `FRAME_MAX`.
 const SNAPSHOT_FRAME_ENTRIES: usize = 500;
 
 /// One atomic set of changes.
@@ -145,7 +145,7 @@ struct StateMetadataRecord {
     taint_spreads: BTreeMap<String, u64>,
     #[prost(bytes = "vec", tag = "11")]
     trust_domain_key_pin: Vec<u8>,
-    /// False in files of release 0.3, which has no `is_shared`.
+    /// False in files written by release 0.3, which did not have `is_shared`.
     #[prost(bool, tag = "12")]
     are_entries_classified: bool,
     #[prost(fixed64, tag = "13")]
@@ -179,7 +179,7 @@ impl CacheFrame {
         (frame != Self::default()).then_some(frame)
     }
 
-    /// The frames that build `state` from `empty`, created one at a time.
+    /// Lazily generates the frames that rebuild `state` from `empty`.
     pub fn snapshot<'a>(
         empty: &'a AgentState,
         state: &'a AgentState,
@@ -194,7 +194,7 @@ impl CacheFrame {
             for held in entries.by_ref().take(SNAPSHOT_FRAME_ENTRIES) {
                 frame.diff_entry(&held.entry.id, empty, state);
             }
-            // The position comes last, so that a truncated file does not claim to be complete.
+            // Write the position last, so that a truncated file does not appear complete.
             is_done = entries.peek().is_none();
             if std::mem::take(&mut is_first) {
                 frame.diff_privileged_ids(empty, state);
@@ -296,7 +296,7 @@ impl CacheFrame {
         for record in frame.svids {
             let svid = record.read()?;
             state.drop_svid(&svid.entry_id.clone());
-            // An expired SVID, or one whose entry changed its identity, is simply left out.
+            // Skip the SVID if it has expired or its entry now has a different identity.
             let _kept = state.restore_svid(svid, now);
         }
         if let Some(general) = frame.general {

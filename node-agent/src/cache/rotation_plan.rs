@@ -26,8 +26,8 @@ use super::{
 mod entry_queue;
 mod selection;
 
-/// An identity counts as in use for at least this long after its last use, or for the lifetime of
-/// its SVID if that is longer: a workload that polls has to return before its SVID expires.
+/// Minimum time for which an identity is considered in use after its last use. The SVID's lifetime applies if it is
+/// longer, because a polling workload must poll again before its SVID expires.
 pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
 /// Window over which SVIDs of a newly tainted authority are renewed, to avoid a thundering herd. It is short because
 /// the authority may be compromised. For a routine replacement, servers may specify a longer one.
@@ -36,7 +36,7 @@ pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
 /// Longest wait between attempts.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
-/// While an SVID is valid, there is always time for at least this many more attempts.
+/// Minimum number of further attempts that must fit into an SVID's remaining validity.
 const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
 
 /// The last failed issuance for an entry.
@@ -44,9 +44,9 @@ const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
 pub struct FailedIssuance {
     /// Consecutive failures since the entry last gained or lost its SVID.
     pub failures: u32,
-    /// Whether it was a renewal: there was an SVID already.
+    /// Whether the attempt was a renewal of an existing SVID.
     pub is_renewal: bool,
-    /// Time of the failure. An earlier current time means that the clock was set back.
+    /// Time of the failure. If the current time is earlier than this, the clock was set back.
     pub failed_at: Timestamp,
     /// No new attempt before this.
     pub retry_at: Timestamp,
@@ -73,7 +73,7 @@ pub struct RotationPlanInputs<'a> {
     pub state: &'a Arc<AgentState>,
     /// Running and failed attempts. Report each change with [`RotationPlanner::reconsider`].
     pub progress: &'a IssuanceProgress,
-    /// How many SVIDs the plan may request. The rest stays queued for the next plan.
+    /// Maximum number of SVIDs that the plan may request. The rest stay queued for the next plan.
     pub requests_max: usize,
     pub now: Timestamp,
 }
@@ -83,7 +83,7 @@ pub struct RotationPlanInputs<'a> {
 pub enum RenewReason {
     /// Its authority is tainted.
     AuthorityTainted,
-    /// Its entry changed in a way that affects the certificate.
+    /// The SVID's entry changed in a way that affects the certificate.
     EntryChanged,
     /// Its randomized renewal time has been reached.
     Due,
@@ -94,7 +94,7 @@ pub enum RenewReason {
 pub enum DropReason {
     Expired,
     EntryEnded,
-    /// No stream uses it, and the cache is full or it would have to be renewed.
+    /// No stream uses the SVID, and either the cache is full or the SVID is due for renewal.
     Unused,
 }
 
@@ -113,13 +113,14 @@ pub enum RotationAction {
 /// The actions to take now, and the deadline for the next plan.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RotationPlan {
-    /// Ordered: drops, SVIDs that a workload is waiting for, renewals by expiry, prefetches.
+    /// The actions in priority order: drops, SVIDs that a workload is waiting for, renewals sorted by expiry, and
+    /// prefetches.
     pub actions: Vec<RotationAction>,
     /// New values for [`CachedEntry::in_use_until`], to be stored before the next plan.
     pub uses: Vec<(EntryId, Timestamp)>,
-    /// The entries that this plan evaluated, which is a measure of its cost.
+    /// The entries that this plan evaluated. Their number indicates the cost of planning.
     pub evaluated: BTreeSet<EntryId>,
-    /// The next moment at which time alone changes the plan.
+    /// The next time at which the plan will change even if its inputs do not.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -180,7 +181,7 @@ impl RotationPlanner {
         self.dirty.extend(ids);
     }
 
-    /// Whether the last plan keeps at least one SVID valid.
+    /// Whether the last plan maintains at least one valid SVID.
     #[must_use]
     pub fn needs_svids(&self) -> bool {
         self.selection.best().is_some_and(Rank::is_renewed)
@@ -202,12 +203,12 @@ impl RotationPlanner {
             .collect();
         drops.sort();
         for ((_, why), entry) in drops {
-            // Evaluated again next time, whether or not the action was carried out.
+            // Re-evaluate the entry in the next plan, whether or not the action was carried out.
             self.dirty.insert(entry.clone());
             plan.actions.push(RotationAction::Drop { entry, why });
         }
         let (entries, now) = (&inputs.state.entries, inputs.now);
-        // Setting the clock back makes expired entries valid again, which streams must learn too.
+        // Setting the clock back makes expired entries valid again, and streams must be notified of that too.
         let notified = inputs.state.entry_expiry_notified_until;
         if notified > now || entries.expired_between(notified, now).next().is_some() {
             plan.actions.push(RotationAction::NotifyStreams);
@@ -249,7 +250,8 @@ impl RotationPlanner {
         dirty
     }
 
-    /// An entry's claim to a place in the cache, if it has one. Adds to `uses` when its use has to be recorded.
+    /// Returns an entry's cache priority, or `None` if it is not eligible for caching. Appends to `uses` if the entry's
+    /// use must be recorded.
     fn rank(
         &self,
         id: &EntryId,
@@ -270,7 +272,7 @@ impl RotationPlanner {
             let period = lifetime.unwrap_or_default().max(IN_USE_PERIOD_MIN);
             let needed = now.saturating_add(period);
             if in_use_until < Some(needed) {
-                // The margin keeps a workload that polls from causing a disk write each time.
+                // The margin prevents a polling workload from causing a disk write on every poll.
                 let until = needed.saturating_add(period / 4);
                 uses.push((id.clone(), until));
                 in_use_until = Some(until);
@@ -339,7 +341,7 @@ fn valid_svid<'a>(id: &EntryId, inputs: &RotationPlanInputs<'a>) -> Option<&'a C
     (inputs.now <= svid.validity.not_after).then_some(svid.as_ref())
 }
 
-/// An unused SVID stays in the cache, for a workload that returns, until it would have to be renewed.
+/// An unused SVID stays in the cache until it is due for renewal, in case the workload requests it again.
 fn unused_until(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Timestamp {
     replaced_at(inputs, svid).map_or(svid.renew_at, |at| at.min(svid.renew_at))
 }
@@ -370,7 +372,7 @@ fn heard(inputs: &RotationPlanInputs<'_>, at: Timestamp) -> Timestamp {
     }
 }
 
-/// When an SVID of a tainted authority is to be replaced.
+/// Returns when to replace an SVID that was signed by a tainted authority.
 fn replaced_at(inputs: &RotationPlanInputs<'_>, svid: &CachedSvid) -> Option<Timestamp> {
     let since = *inputs.state.tainted_authorities.get(&svid.authority_id)?;
     if heard(inputs, since) != since {
@@ -397,9 +399,9 @@ fn next_renewal(
     }
 }
 
-/// No new attempt before this time. A failure counts only for the same arrival of the entry. It does not count if
-/// the clock was set back since, or the pause could last for hours, nor if it was a renewal of an SVID that has
-/// expired.
+/// Returns the earliest time for the next attempt. A failure is ignored if it was for an earlier version of the entry,
+/// or for the renewal of an SVID that has since expired. It is also ignored if the clock has been set back, because the
+/// delay could then last for hours.
 fn not_before(inputs: &RotationPlanInputs<'_>, entry: &CachedEntry, has_svid: bool) -> Timestamp {
     inputs
         .progress
@@ -413,7 +415,7 @@ fn not_before(inputs: &RotationPlanInputs<'_>, entry: &CachedEntry, has_svid: bo
 }
 
 /// Returns the next retry time, using exponential backoff with jitter between 50% and 100%. The delay is capped at a
-/// quarter of the SVID's remaining validity, so that a server that recovers before expiry is reached in time.
+/// quarter of the SVID's remaining validity, so that renewal can still succeed if a server recovers before expiry.
 #[must_use]
 pub fn retry_at(
     now: Timestamp,

@@ -1,7 +1,7 @@
 //! The `input` document of the site policy.
 //!
-//! It is a function of a change, its actor and its time. The audit log records all three, so `mintmark policy try` gets
-//! the same input as the live policy did.
+//! The input is derived only from the change, its actor and its time. The audit log records all three, so
+//! `mintmark policy try` can reproduce the input that the live policy received.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ const WEEKDAYS: [&str; 7] = [
     "Wednesday",
 ];
 
-/// The governed actions in audit events from before format 7. Later events record whether they were governed.
+/// Actions that are considered governed in audit events written before format 7. Later events record this explicitly.
 const GOVERNED_BEFORE_FORMAT_7: [&str; 24] = [
     "approvals.change",
     "authenticator.add",
@@ -55,7 +55,7 @@ const GOVERNED_BEFORE_FORMAT_7: [&str; 24] = [
     "witnesses.change",
 ];
 
-/// The actions that only format 7 has, or subjects to the policy.
+/// Actions that were introduced, or became subject to the policy, in format 7.
 const GOVERNED_SINCE_FORMAT_7: [&str; 6] = [
     "authority.import",
     "cluster.migrate-kek",
@@ -95,7 +95,7 @@ pub struct PolicyEvent {
     pub grant: Option<EventGrant>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_grant: Option<EventGrant>,
-    /// The identity that the action hands out, and those that its holder can obtain.
+    /// The identity that the action grants, and any further identities that its holder can obtain.
     #[serde(default)]
     pub leads_to: Vec<String>,
     /// True if `leads_to`, `secrets` and `privileges` are incomplete.
@@ -104,13 +104,13 @@ pub struct PolicyEvent {
     /// The names of the secrets that become readable through the action.
     #[serde(default)]
     pub secrets: Vec<String>,
-    /// The roles, marks and delegations that become available through the action.
+    /// The roles, `admin` or `downstream` flags, and delegations that become available through the action.
     #[serde(default)]
     pub privileges: Vec<String>,
-    /// Every field of the object that is set before the action.
+    /// All of the object's set fields, with their values before the action.
     #[serde(default)]
     pub before: BTreeMap<String, Vec<String>>,
-    /// Every field of the object that is set after the action.
+    /// All of the object's set fields, with their values after the action.
     #[serde(default)]
     pub after: BTreeMap<String, Vec<String>>,
 }
@@ -188,7 +188,7 @@ fn object_fields(change: &Change, side: Side) -> BTreeMap<String, Vec<String>> {
 }
 
 impl PolicyEvent {
-    /// Builds the input for a change that `actor` requests at this time.
+    /// Builds the input for a change requested by `actor` at the given time.
     #[must_use]
     pub fn new(change: &Change, actor: &str, at: Timestamp) -> Self {
         let day = at.unix_secs().div_euclid(SECONDS_OF_DAY);
@@ -236,8 +236,8 @@ impl PolicyEvent {
             .then(|| Self::new(&recorded.change, &leaf.actor, recorded.requested_at))
     }
 
-    /// Returns this event under the action name that release 0.3 gave it, if that differs. The policy must allow both,
-    /// so that a rule written for that release still denies what it did.
+    /// Returns this event with the action name used in release 0.3, if that name differs. The policy must allow both
+    /// forms, so that deny rules written for that release remain effective.
     #[must_use]
     pub fn under_former_action(&self) -> Option<Self> {
         let action = match self.action.as_str() {
@@ -252,7 +252,7 @@ impl PolicyEvent {
     }
 }
 
-/// Recovers as much of a change as an earlier format recorded.
+/// Reconstructs a change as far as possible from an event in an earlier format.
 fn change_before_format_7(leaf: &Leaf) -> Change {
     let action = match leaf.issuance.as_ref().map(|one| one.basis.as_str()) {
         // The SVID's kind is not part of the policy's input.

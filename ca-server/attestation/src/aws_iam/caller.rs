@@ -1,7 +1,7 @@
-//! Challenges a node to prove an AWS identity, and has STS verify the response.
+//! Challenges a node to prove its AWS identity, and verifies the response with STS.
 //!
-//! The caller is unauthenticated, so calls to AWS are limited in number and time, and it learns nothing about the
-//! server's own credentials.
+//! Because the caller is unauthenticated, calls to AWS are subject to limits and timeouts, and errors reveal nothing
+//! about the server's own credentials.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ impl CallerVerifier {
     }
 }
 
-/// Logs the full error, which may name files and roles, and returns a summary.
+/// Logs the full error, which may contain file paths and role names, and returns a summary.
 pub(crate) fn unconfirmed(error: &CloudError) -> AttestationError {
     let summary = match error {
         CloudError::Unavailable(_) => {

@@ -9,7 +9,8 @@ use mintmark_cloud::aws::{Arn, AwsClient, Region};
 use mintmark_cloud::{CloudError, CredentialCache};
 use mintmark_identity::clock::Clock;
 
-/// The cache refreshes five minutes earlier. IAM allows far fewer calls than EC2, and a fleet shares a few profiles.
+/// Cached profiles are refreshed five minutes before this TTL expires. Profiles are cached because IAM has much lower
+/// rate limits than EC2, and a fleet uses only a few profiles.
 const PROFILE_TTL: Duration = Duration::from_secs(6 * 60);
 const PROFILES_MAX: usize = 1024;
 
@@ -62,7 +63,8 @@ impl Account {
         cache.get(&*self.clock, fetch).await
     }
 
-    /// Returns the instances that EC2 lists as terminated, or has forgotten, which it does an hour later.
+    /// Returns the instances that EC2 lists as terminated or no longer lists at all. EC2 stops listing an instance an
+    /// hour after termination.
     pub(super) async fn terminated(
         &self,
         region: &Region,
@@ -73,7 +75,8 @@ impl Account {
         unlisted.retain(|id| listed.iter().all(|one| one.id != *id));
         let mut terminated = Vec::new();
         if !unlisted.is_empty() {
-            // For the credentials of another account, none of these instances exists.
+            // Verify the account first, because all of these instances would appear not to exist if the credentials
+            // belonged to another account.
             self.check_identity(region).await?;
             let forgotten = self.client.nonexistent_instances(region, &unlisted).await?;
             terminated.extend(forgotten.into_iter().map(str::to_owned));
@@ -83,7 +86,7 @@ impl Account {
         Ok(terminated)
     }
 
-    /// Makes the calls that an attestation needs, for an instance and a profile that do not exist.
+    /// Makes the API calls required for attestation, using a nonexistent instance and profile.
     pub(super) async fn check_access(
         &self,
         region: &Region,

@@ -1,7 +1,7 @@
 //! Verifies an instance identity document against the certificate of its region.
 //!
-//! Only the content of the RSA-2048 PKCS#7 signature is read. The plain document and the RSA-1024 signature, which agents
-//! also send, are ignored.
+//! Only the content embedded in the RSA-2048 PKCS#7 signature is used. Agents also send the plaintext document and an
+//! RSA-1024 signature, but both are ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ pub(super) struct Document {
 }
 
 impl SignedDocument {
-    /// Parses SPIRE's payload, with the field that our agent adds.
+    /// Parses SPIRE's payload, including the extra field that the Mintmark agent adds.
     ///
     /// # Errors
     /// If it is malformed.

@@ -17,9 +17,10 @@ const DEFAULT_TEMPLATE: &str = "/aws_iid/{{ .AccountID }}/{{ .Region }}/{{ .Inst
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSettings {
-    /// The accounts whose instances may attest. AWS signs a document for every customer's instances.
+    /// The accounts whose instances may attest. The list is needed because AWS signs identity documents for the
+    /// instances of all its customers.
     pub account_ids: Vec<String>,
-    /// Refuse documents that come without a signed challenge, as those of SPIRE's agents do.
+    /// Reject documents that are not accompanied by a signed challenge, such as those sent by SPIRE agents.
     pub require_fresh_evidence: bool,
     /// Query EC2 for an instance's state, tags, security groups and role. True by default.
     pub describe_instances: Option<bool>,
@@ -30,7 +31,7 @@ pub struct RawSettings {
     pub skip_block_device: bool,
     pub prune_terminated: bool,
     pub agent_path_template: Option<String>,
-    /// Further certificates of AWS: a PEM file for each region.
+    /// Additional AWS certificates, as one PEM file per region.
     pub certificates: BTreeMap<String, PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! Verifies the signature of an attested document, and the chain of the certificate that made it.
+//! Verifies the signature of an attested document and the signer's certificate chain.
 
 use mintmark_cloud::CloudClient;
 use mintmark_cloud::azure::certificates::{Intermediates, ROOTS, find_signer};
@@ -18,7 +18,7 @@ use crate::cloud_calls::CloudCalls;
 
 const SERVER_AUTH: &str = "1.3.6.1.5.5.7.3.1";
 
-/// The signed content. Its timestamps are ignored, because the nonce proves that it is fresh.
+/// The signed content. Its timestamps are ignored, because the nonce already proves freshness.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Document {
@@ -32,7 +32,7 @@ pub(super) struct DocumentVerifier {
     host: Host,
     settings: Settings,
     intermediates: Intermediates,
-    /// Separate from the calls to the API, because a forged certificate can cause a download.
+    /// Limits certificate downloads separately from API calls, because a forged certificate can trigger a download.
     downloads: CloudCalls,
 }
 
@@ -74,7 +74,8 @@ impl DocumentVerifier {
         })
     }
 
-    /// Azure's roots are public CAs, so only the name distinguishes the metadata service from their other customers.
+    /// Azure's roots are public CAs, so only the name in the certificate distinguishes the metadata service from other
+    /// customers of those CAs.
     fn check_purpose(&self, signer: &[u8]) -> Result<(), AttestationError> {
         let certificate = Certificate::parse(signer)
             .map_err(|_| AttestationError::Malformed("the signing certificate is malformed"))?;

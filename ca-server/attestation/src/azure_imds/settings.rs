@@ -1,6 +1,6 @@
-//! `[attestation.azure_imds]`: the subscriptions whose VMs may attest, and the selectors that they get.
+//! `[attestation.azure_imds]`: the subscriptions whose VMs may attest, and the selectors assigned to those VMs.
 //!
-//! Azure does not sign a VM's tenant, so the configuration assigns each subscription to one.
+//! The signed document does not include the VM's tenant, so the configuration maps each subscription to a tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -53,7 +53,7 @@ pub struct RawTenant {
 /// The validated `[attestation.azure_imds]` settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The tenant of each allowed subscription, both in lower case.
+    /// Maps each allowed subscription to its tenant. Both are in lower case.
     pub(super) tenants: BTreeMap<String, String>,
     pub(super) path: AgentPathTemplate,
     pub(super) require_fresh_evidence: bool,
@@ -177,8 +177,8 @@ impl RawSettings {
         Ok(path)
     }
 
-    /// Customers can obtain certificates under other domains of Azure, such as `cloudapp.azure.com`, so a parent domain
-    /// would let them sign documents.
+    /// Azure customers can obtain certificates under other Azure domains, such as `cloudapp.azure.com`, so allowing a
+    /// parent domain would let them forge documents.
     fn check_domains(&self) -> Result<Vec<String>, String> {
         let Some(domains) = &self.allowed_metadata_domains else {
             return Ok(vec![PUBLIC_METADATA_DOMAIN.to_owned()]);

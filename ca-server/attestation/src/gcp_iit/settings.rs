@@ -1,4 +1,4 @@
-//! `[attestation.gcp_iit]`: the projects whose VMs may attest, and the selectors that they get.
+//! `[attestation.gcp_iit]`: the projects whose VMs may attest, and the selectors assigned to those VMs.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ const GOOGLE_ISSUER: &str = "https://accounts.google.com";
 /// Leaves room in a selector for the longest metadata key.
 const METADATA_VALUE_SIZE_MAX: usize = SELECTOR_VALUE_BYTES_MAX - 256;
 
-/// `[attestation.gcp_iit]`. The keys that SPIRE also has keep its names.
+/// `[attestation.gcp_iit]`. Settings that also exist in SPIRE use the same names.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawSettings {
@@ -42,7 +42,7 @@ pub struct RawSettings {
     pub prune_terminated: bool,
     /// Overrides `GOOGLE_APPLICATION_CREDENTIALS`.
     pub service_account_file: Option<PathBuf>,
-    /// The issuer of identity tokens, whose discovery document leads to the signing keys.
+    /// The issuer of identity tokens. Its discovery document is used to locate the signing keys.
     pub issuer: Option<String>,
     pub compute_endpoint: Option<String>,
 }

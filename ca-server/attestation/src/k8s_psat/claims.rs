@@ -1,6 +1,6 @@
 //! Diagnoses a rejected token from its claims.
 //!
-//! The claims are not verified, so they are used only to tell the node's operator what to fix.
+//! The claims are not verified, so they are used only to give the node's operator troubleshooting hints.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

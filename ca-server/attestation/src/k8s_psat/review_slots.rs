@@ -1,7 +1,7 @@
 //! Limits concurrent token reviews per cluster and per source address.
 //!
-//! One address can hold at most half of a cluster's slots, and a caller that waits on its address's limit does not
-//! block other addresses. The caller enforces the timeout.
+//! A single address can use at most half of a cluster's slots. A caller that is waiting because its address has reached
+//! this limit does not block other addresses. The caller enforces the timeout.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +34,7 @@ impl Default for ReviewSlots {
 }
 
 impl ReviewSlots {
-    /// Waits for a slot for a caller at this address.
+    /// Waits for a slot to become available for the given source address.
     pub async fn acquire(&self, source_address: &str) -> ReviewSlot {
         let from = self.places_from(source_address);
         // The semaphores are never closed.

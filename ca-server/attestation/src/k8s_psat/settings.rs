@@ -1,7 +1,7 @@
 //! `[attestation.k8s_psat.clusters.NAME]`: the Kubernetes clusters whose nodes may attest.
 //!
-//! Only listed service accounts can attest. Each API server has exactly one name, so a node cannot choose its cluster's
-//! name. Validation does not contact the API server.
+//! Only the listed service accounts can attest. Each API server maps to exactly one cluster name, so a node cannot
+//! choose which cluster it is attributed to. Validation does not contact the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

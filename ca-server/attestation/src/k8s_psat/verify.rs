@@ -1,6 +1,7 @@
 //! Verifies the Kubernetes API's responses about a token.
 //!
-//! Verification is a pure function of the responses and the configuration. It trusts no claim made by the node.
+//! Verification is a pure function of the responses and the configuration. It does not trust any claims made by the
+//! node.
 
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -36,7 +37,8 @@ impl ClusterSettings {
         &self,
         review: &'a ReviewStatus,
     ) -> Result<AgentPod<'a>, AttestationError> {
-        // An API server without audience support accepts a token for any audience and returns none.
+        // An API server that does not support audiences accepts tokens for any audience and returns an empty audience
+        // list.
         let is_ours = |one| self.audiences.contains(one);
         if !review.authenticated || !review.audiences.iter().any(is_ours) {
             let audiences = self.audiences.join(", ");
@@ -77,7 +79,7 @@ impl ClusterSettings {
     /// Derives the node's identity and selectors from the responses.
     ///
     /// # Errors
-    /// If they do not identify the node of an allowed agent.
+    /// Fails if the responses do not identify the node of an allowed agent.
     pub fn verify_responses(
         &self,
         trust_domain: &TrustDomain,
@@ -86,7 +88,7 @@ impl ClusterSettings {
     ) -> Result<Verified<NodeEvidence>, AttestationError> {
         let KubernetesResponses { review, pod, node } = responses;
         let agent = self.token_owner(review)?;
-        // The pod may have been replaced by another with the same name.
+        // The pod may have been replaced by a new pod with the same name.
         if pod.metadata.uid != agent.pod_uid {
             return Err(self.refusal_error(
                 "the pod was deleted: the agent that replaces it has its own token",

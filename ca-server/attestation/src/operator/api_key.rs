@@ -1,6 +1,6 @@
 //! Authenticates tools by API key.
 //!
-//! Only hashes of secrets are compared. Unknown, expired and revoked keys all produce the same error. The rules for
+//! Secrets are only compared by hash. Unknown, expired and revoked keys all produce the same error. The rules for API
 //! keys are in `mintmark_governance::api_key`.
 
 use mintmark_governance::api_key::ApiKeySecret;

@@ -1,8 +1,8 @@
 //! Nonces for browser sign-ins.
 //!
-//! A nonce is valid once, for [`NONCE_LIFETIME`], on the server that issued it. Unused nonces take no memory, so an
-//! attacker cannot evict those of other users. The ID token's own nonce claim, which binds it to a key, is covered by
-//! `oidc`.
+//! A nonce is single-use, expires after [`NONCE_LIFETIME`], and is only valid on the server that issued it. Unused
+//! nonces are not stored, so an attacker cannot evict other users' nonces. `oidc` handles the ID token's separate nonce
+//! claim, which binds the token to a key.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -26,7 +26,7 @@ pub struct SignInNonces {
 }
 
 impl SignInNonces {
-    /// Generates the HMAC key with which this server recognises its nonces.
+    /// Generates the HMAC key that this server uses to authenticate its nonces.
     #[must_use]
     pub fn new(entropy: &dyn Entropy) -> Self {
         Self {

@@ -1,8 +1,8 @@
-//! Authenticates users by an ID token from the cluster's identity provider.
+//! Authenticates users with ID tokens from the cluster's identity provider.
 //!
-//! The token for a first SVID must be bound to that SVID's key. The token for a renewal must be recent and belong to
-//! the same user. The provider's subject appears in selectors only as a hash. Token validation is in
-//! `mintmark_governance::id_token`, and key discovery in `provider`.
+//! For the initial SVID, the token must be bound to the SVID's key. For a renewal, the token must be recent and belong
+//! to the same user. The provider's subject only appears in selectors as a hash. Token validation is in
+//! `mintmark_governance::id_token`, and key discovery is in `provider`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const DISPLAY_NAME_CLAIMS: [&str; 3] = ["name", "preferred_username", "email"];
 /// Display names are truncated to this many bytes.
 const NAME_MAX: usize = 200;
 
-/// Verifies a token with the provider's cached keys, and refreshes them if none verifies it.
+/// Verifies a token against the provider's cached keys, and refreshes the keys if none of them verifies the signature.
 ///
 /// # Errors
 /// If the token is rejected or the provider is unavailable.

@@ -1,8 +1,9 @@
 //! Fetches and caches the metadata and signing keys of an identity provider or another token issuer.
 //!
-//! Caching keeps the provider out of most sign-ins. Regardless of what unauthenticated callers send, a fetch starts no
-//! sooner than a minute after a success or five seconds after a failure. Responses are limited in size and time, and
-//! are used for at most a day. A discovery document that names another issuer is rejected.
+//! Because of the cache, most sign-ins do not contact the provider. Regardless of what unauthenticated callers send,
+//! the minimum interval between fetches is one minute after a success and five seconds after a failure. Responses are
+//! subject to a size limit and a timeout, and are cached for at most a day. A discovery document for a different issuer
+//! is rejected.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -24,7 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
 /// How long metadata is cached before it is refreshed.
 const METADATA_TTL: Duration = Duration::from_secs(3600);
-/// How long stale metadata is used while the provider is unavailable. It may have revoked a key in the meantime.
+/// How long stale metadata may be used while the provider is unavailable. This is limited because the provider may have
+/// revoked a key in the meantime.
 const STALE_METADATA_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Minimum interval between refreshes triggered by tokens with unknown keys.
 const REFRESH_PAUSE: Duration = Duration::from_secs(60);
@@ -38,7 +40,7 @@ const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 /// An error fetching a provider's metadata.
 #[derive(Debug, Clone, Error)]
 pub enum ProviderError {
-    /// The provider is unreachable, or was on a recent attempt.
+    /// The provider is unreachable, or a recent attempt to reach it failed.
     #[error("cannot query the identity provider {issuer}: {reason}")]
     Unreachable {
         issuer: String,
@@ -57,7 +59,7 @@ pub enum ProviderError {
 #[derive(Debug, Deserialize)]
 struct DiscoveryDocument {
     issuer: String,
-    /// Issuers of workload tokens have neither this nor a token endpoint.
+    /// Issuers of workload tokens have no authorization endpoint or token endpoint.
     #[serde(default)]
     authorization_endpoint: String,
     #[serde(default)]
@@ -81,7 +83,8 @@ pub struct ProviderMetadata {
 }
 
 impl ProviderMetadata {
-    /// Returns the scopes to request unless an operator configures them: identity, offline access and groups.
+    /// Returns the scopes that are requested by default: identity, offline access and groups. An operator can override
+    /// them.
     ///
     /// Some providers reject scopes that they do not advertise. Dex and Okta include groups only on request.
     #[must_use]
@@ -153,7 +156,7 @@ impl OidcProvider {
     /// Returns the issuer's metadata, fetching it if it is missing or stale.
     ///
     /// # Errors
-    /// If the fetch fails and there is no metadata from the last day.
+    /// Fails if the fetch fails and no metadata has been cached within the last day.
     pub async fn cached_metadata(
         &self,
         issuer: &str,
@@ -162,7 +165,7 @@ impl OidcProvider {
         match known {
             Some(known) if known.asked_at.elapsed() < METADATA_TTL => Ok(known),
             Some(known) => match self.ask(issuer, METADATA_TTL).await {
-                // Ride out a short outage with the keys that are already known.
+                // Keep using the cached keys during a short outage.
                 Err(_) if known.asked_at.elapsed() < STALE_METADATA_AGE_MAX => Ok(known),
                 asked => asked,
             },
@@ -170,8 +173,8 @@ impl OidcProvider {
         }
     }
 
-    /// Refreshes the metadata after a token used a key that is not in `previous_metadata`, in case the provider has
-    /// rotated its keys.
+    /// Refreshes the metadata when a token is signed with a key that is not in `previous_metadata`, in case the
+    /// provider has rotated its keys.
     ///
     /// # Errors
     /// If the fetch fails.
@@ -187,7 +190,7 @@ impl OidcProvider {
         known.clone().filter(|known| known.issuer == issuer)
     }
 
-    /// Fetches the metadata unless that was done less than `pause` ago. Concurrent callers share one fetch.
+    /// Fetches the metadata, unless the last fetch was less than `pause` ago. Concurrent callers share a single fetch.
     async fn ask(
         &self,
         issuer: &str,
@@ -243,7 +246,7 @@ impl OidcProvider {
             let found: String = document.issuer.chars().take(200).collect();
             return Err(nonsense(format!("it reports the issuer {found:?}")));
         }
-        // A remote provider must not be able to direct clients to services on their own host.
+        // A remote provider must not be able to direct clients to services on localhost.
         let checked = |name: &str, address: &str| match address.parse::<WebAddress>() {
             Ok(address) if address.is_https() || !place.is_https() => Ok(address),
             Ok(_) => Err(nonsense(format!("its {name} does not use HTTPS"))),
@@ -288,8 +291,8 @@ impl OidcProvider {
         home: &WebAddress,
         address: &WebAddress,
     ) -> Result<Bytes, ProviderError> {
-        // An admin chose the issuer's host. Any other host was chosen by the issuer and may resolve to a private
-        // address.
+        // The issuer's host was configured by an admin. Any other host comes from the issuer and could resolve to a
+        // private address.
         let is_elsewhere = address.host_and_port().host() != home.host_and_port().host();
         let is_guarded = self.provider_use == ProviderUse::ProgramTokens && is_elsewhere;
         let fetch = async {

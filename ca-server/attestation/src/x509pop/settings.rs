@@ -1,7 +1,7 @@
 //! `[attestation.x509pop]`: the certificates with which nodes may attest.
 //!
-//! There is exactly one source of trust. Otherwise a node with an external certificate and a node with an SVID could
-//! obtain each other's agent ID. The CA files are read on each attestation, not here.
+//! Exactly one source of trust is allowed. Otherwise, a node with an external certificate and a node with an SVID could
+//! obtain each other's agent IDs. The CA files are read on each attestation rather than in this module.
 
 use std::path::PathBuf;
 
@@ -58,19 +58,20 @@ pub enum TrustedNodes {
         ca_files: Vec<PathBuf>,
         path: AgentPathTemplate,
     },
-    /// Nodes with an SVID that was issued for this purpose.
+    /// Nodes authenticate with an SVID that was issued for node attestation.
     Spiffe(ExchangeableSvids),
 }
 
 /// The SVIDs that can be exchanged for an agent identity.
 #[derive(Debug, Clone)]
 pub struct ExchangeableSvids {
-    /// Their path prefix, including the slash before the agent's name.
+    /// The path prefix of these SVIDs, including the slash before the agent's name.
     pub(super) svid_prefix: String,
 }
 
 impl X509PopSettings {
-    /// Returns the files with the external CAs, or none if the cluster's own authorities are trusted.
+    /// Returns the paths of the external CA files. The list is empty if the cluster's own authorities are trusted
+    /// instead.
     #[must_use]
     pub fn ca_files(&self) -> &[PathBuf] {
         match &self.trusted_nodes {
@@ -79,7 +80,7 @@ impl X509PopSettings {
         }
     }
 
-    /// Returns the path prefix of the SVIDs that attest nodes, if the cluster's own SVIDs do.
+    /// Returns the required SVID path prefix if nodes attest with SVIDs issued by this cluster.
     #[must_use]
     pub fn svid_prefix(&self) -> Option<&str> {
         match &self.trusted_nodes {
@@ -139,7 +140,8 @@ impl RawX509Pop {
         let prefix = self.svid_prefix.as_deref().unwrap_or(DEFAULT_SVID_PREFIX);
         let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
         let svid_prefix = format!("{prefix}/");
-        // Agents and servers are under /spire. With such a prefix, an agent could re-attest forever with its own SVID.
+        // Agent and server IDs are under /spire. A prefix under that path would let an agent re-attest indefinitely
+        // with its own SVID.
         let is_free = !svid_prefix.starts_with("/spire/");
         let example = SpiffeId::parse(&format!("spiffe://example.org{prefix}"));
         if !is_free || !example.is_ok_and(|id| id.has_path()) {

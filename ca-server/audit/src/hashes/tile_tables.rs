@@ -1,7 +1,8 @@
-//! The two layouts of hash tiles in their database (decision 0110).
+//! The two database layouts for hash tiles (decision 0110).
 //!
-//! A full tile is slightly too large for two pages, so as one record it occupies four. The compact layout splits it into
-//! two records of a page each, and a short remainder in a table where many share a page.
+//! A full tile is slightly larger than two pages, so it occupies four pages when stored as a single record. The compact
+//! layout splits it into two one-page records and a short remainder. The remainders are stored in a separate table,
+//! where many of them fit on one page.
 
 use mintmark_consensus::store::StoreError;
 use mintmark_consensus::store::database::{
@@ -10,7 +11,7 @@ use mintmark_consensus::store::database::{
 
 use super::HASHES_FILE;
 
-/// Partial tiles, and all that were written before format 6.
+/// Partial tiles, and all tiles written before format 6.
 const TILES: IndexedTable = IndexedTable::new("tiles");
 const PARTS: [IndexedTable; 3] = [
     IndexedTable::new("tile_starts"),

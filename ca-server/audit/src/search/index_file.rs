@@ -1,7 +1,7 @@
 //! On-disk storage of the search index's full segments.
 //!
-//! The file is created with the first full segment. It contains only derived data, so it is rebuilt from the leaves if
-//! it is corrupt or belongs to another log.
+//! The file is created when the first segment is full. It contains only derived data, so it is rebuilt from the leaves
+//! if it is corrupt or belongs to another log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const META: NamedTable = NamedTable::new("meta");
 /// Key of the record with the segment size and the hash of the last indexed leaf.
 const LAST_INDEXED_LEAF_KEY: &str = "shape";
 
-/// The error while the file is closed after a failed write.
+/// The error returned while the file is closed after a failed write.
 const CLOSED: StoreError = StoreError::Closed { file: SEARCH_FILE };
 
 /// Number of bits for the segment number in a postings key.
@@ -47,12 +47,12 @@ pub struct IndexFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     database: Option<Arc<ChecksummedDatabase>>,
-    /// The database after a failed write, which a search may still hold open.
+    /// The database handle on which a write failed. A running search may still have it open.
     failed: Option<Weak<ChecksummedDatabase>>,
 }
 
 impl IndexFile {
-    /// Opens the index in a server's data directory and loads its metadata. Blocks.
+    /// Opens the index in a server's data directory and loads its metadata. This call blocks.
     #[must_use]
     pub fn open(
         disk: Arc<dyn Disk>,
@@ -127,7 +127,7 @@ impl IndexFile {
     /// Reopens the file after [`Self::close`]. Blocks.
     ///
     /// # Errors
-    /// If a search still holds the file, or the disk fails.
+    /// Fails if a search still has the file open, or on a disk error.
     pub fn reopen(&mut self) -> Result<(), StoreError> {
         if self
             .failed
@@ -173,7 +173,7 @@ impl IndexFile {
         })
     }
 
-    /// Overwrites a stored segment, removing the postings that it no longer has. Blocks.
+    /// Overwrites a stored segment and removes its obsolete postings. This call blocks.
     ///
     /// # Errors
     /// If the disk fails.
@@ -193,7 +193,7 @@ impl IndexFile {
         })
     }
 
-    /// Returns the leaves of a full segment that have a term. Blocks.
+    /// Returns the leaves in a full segment that contain the term. This call blocks.
     ///
     /// # Errors
     /// If the disk fails, or the postings are corrupt.

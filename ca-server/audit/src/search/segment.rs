@@ -1,7 +1,7 @@
 //! The inverted index of a fixed number of consecutive leaves. `index_file` stores it.
 //!
-//! A full segment accepts no more leaves. Its postings are stored by bucket, so that looking up a rare term reads
-//! little data.
+//! Once a segment is full, no more leaves are added to it. Its postings are stored by bucket, so that looking up a rare
+//! term reads only a small amount of data.
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -14,7 +14,7 @@ use super::terms::{SearchTerm, leaf_search_terms};
 /// The position of a leaf within its segment.
 pub type LeafOffset = u16;
 
-/// Time bounds that can exclude a segment without reading its postings.
+/// Time bounds used to skip a segment without reading its postings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSummary {
     /// Time of the first leaf that has a timestamp, in milliseconds.
@@ -113,7 +113,7 @@ impl OpenSegment {
         self.summary
     }
 
-    /// Returns the leaves that have a term, possibly with duplicates.
+    /// Returns the leaves that contain the term, possibly with duplicates.
     #[must_use]
     pub fn leaves_with_term(&self, term: SearchTerm) -> Vec<LeafOffset> {
         let found = self.postings.iter().filter(|(one, _)| *one == term);
@@ -149,7 +149,7 @@ fn encode_bucket(postings: &[(SearchTerm, LeafOffset)]) -> Option<(u16, Vec<u8>)
     Some((first.bucket, out))
 }
 
-/// Decodes the leaves that have a term from its bucket's postings. Returns `None` if they are corrupt.
+/// Decodes a bucket's postings and returns the leaves that contain the term, or `None` if the postings are corrupt.
 #[must_use]
 pub fn decode_bucket(mut bytes: &[u8], term: SearchTerm) -> Option<Vec<LeafOffset>> {
     while let Some((tag, rest)) = bytes.split_first_chunk::<4>() {

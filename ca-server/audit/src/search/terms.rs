@@ -1,7 +1,7 @@
 //! The hashed terms under which a leaf is indexed.
 //!
-//! A leaf has every term that a matching query looks up. Different values can hash to the same term, so each candidate
-//! is still checked against the query.
+//! A leaf is indexed under every term that a matching query could look up. Different values can hash to the same term,
+//! so each candidate is still checked against the query.
 
 use mintmark_events::query::{LeafQuery, trim_serial};
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -39,7 +39,7 @@ impl SearchTerm {
         Self::hashed(b'n', text.as_bytes(), COMMON_TERM_BUCKETS, NAME_BUCKETS)
     }
 
-    /// Returns the term for a serial number without leading zeros.
+    /// Returns the term for a serial number, ignoring leading zeros.
     #[must_use]
     pub fn from_serial(bytes: &[u8]) -> Self {
         Self::hashed(b's', bytes, COMMON_TERM_BUCKETS, NAME_BUCKETS)

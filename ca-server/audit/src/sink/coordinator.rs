@@ -1,8 +1,8 @@
 //! Chooses which server delivers to a shared sink.
 //!
-//! The leader delivers. The other servers learn its position once a second (`mintmark_consensus::compare`) and save it,
-//! so a new leader repeats only what was sent since then. Delivery needs no prior agreement, so a sink adds nothing to
-//! the Raft log.
+//! Only the leader delivers events. The other servers receive its position once per second
+//! (`mintmark_consensus::compare`) and persist it, so a new leader only resends the events delivered since the last
+//! update. Delivery does not require consensus, so sinks add no entries to the Raft log.
 
 use std::fmt::Debug;
 
@@ -18,7 +18,7 @@ pub trait SinkCoordinator: Send + Sync + Debug {
     /// Waits until this server should deliver. Cancel safe.
     async fn wait_until_sender(&self);
 
-    /// Returns the first leaf of a log that the sink is not known to have.
+    /// Returns the first leaf of the given log whose delivery to the sink has not been confirmed.
     fn next_leaf(&self, sink: &str, log_origin: &str) -> u64;
 
     /// Reports the sink's position to the other servers.
@@ -46,7 +46,7 @@ impl SinkCoordinator for ClusterSinkCoordinator {
         let mut status = self.0.watch_status();
         let leads = status.wait_for(|now| now.role == RaftRole::Leader);
         if leads.await.is_err() {
-            // Consensus has shut down, so this server will never lead.
+            // Consensus has shut down, so this server will never become the leader.
             std::future::pending::<()>().await;
         }
     }

@@ -1,8 +1,9 @@
 //! The HTTP client shared by the `http` and `otlp` sinks.
 //!
-//! Events that leave this host are encrypted, and the receiver is verified against the configured roots. Files are
-//! reread for each request, so that certificates and secrets can be rotated, and a secret file that others can read is
-//! rejected. An HTML page is never taken as an acknowledgement. Errors quote an excerpt of the response.
+//! Events sent to another host are encrypted in transit, and the receiver is verified against the configured roots.
+//! Files are reread for each request, so that certificates and secrets can be rotated. A secret file that is readable
+//! by other users is rejected. An HTML page is never treated as an acknowledgement. Errors include an excerpt of the
+//! response.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use super::{SinkError, failed};
 
 /// Timeout per request, generous enough for a slow receiver.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum response size. A response carries at most an error message.
+/// Maximum response size. Responses are expected to contain no more than an error message.
 const ANSWER_MAX: usize = 64 * 1024;
 /// Upper bound on a receiver's `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -123,8 +124,8 @@ impl WebEndpoint {
     }
 }
 
-/// Returns true for an HTML page, which comes from a proxy or login page in front of the receiver, as does its status.
-/// Some frameworks label all text as HTML, so the body must also contain a tag.
+/// Returns true if the response is an HTML page. In that case, both the body and the status come from a proxy or login
+/// page. Some frameworks label all text as HTML, so the body must also contain a tag.
 fn is_web_page(answer: &Response<Bytes>) -> bool {
     let kind = answer.headers().get(header::CONTENT_TYPE);
     let is_html = kind.is_some_and(|kind| {
@@ -150,8 +151,8 @@ pub(super) fn load_root_certificates(
     Ok(roots)
 }
 
-/// Reads a secret file that only its owner can access. systemd protects its credentials itself, so their modes are not
-/// checked.
+/// Reads a secret file, which must be accessible only to its owner. Permissions are not checked for systemd
+/// credentials, because systemd protects them.
 ///
 /// # Errors
 /// If the file cannot be read, or is accessible to others.

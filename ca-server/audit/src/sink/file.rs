@@ -1,12 +1,13 @@
 //! A sink that appends to a JSON Lines file.
 //!
-//! A line is durable before the cursor (`<file>.cursor`) covers it, and the file never repeats or skips an index. After
-//! a crash or an error, lines beyond the cursor are truncated and rewritten, because some of their blocks may never
-//! have reached the disk even though they are still readable. The cursor determines where to resume, even if the file
-//! was emptied or removed. If there is no cursor, or the last line does not match it, the last line takes precedence.
-//! `<file>.lock` ensures a single writer.
+//! Each line is made durable before the cursor (`<file>.cursor`) advances past it, and the file never repeats or skips
+//! an index. After a crash or an error, lines beyond the cursor are truncated and rewritten, because some of their
+//! blocks may never have reached the disk even though they are still readable. The cursor determines where to resume,
+//! even if the file was emptied or removed. If there is no cursor, or the last line does not match it, the last line
+//! takes precedence. `<file>.lock` ensures that there is only one writer.
 //!
-//! The sink does not rotate the file. Move or truncate it externally, and the next event starts a new one.
+//! The sink does not rotate the file. If the file is moved or truncated externally, the sink starts a new file with the
+//! next event.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ use super::{
 
 /// Upper bound on a line's length: a leaf is at most 1023 bytes, and escaping expands a byte to at most six.
 const LINE_LENGTH_MAX: u64 = 16 * 1024;
-/// How much of the file's end to inspect: one batch beyond the cursor, preceded by a complete line and a partial one.
+/// Number of bytes to inspect at the end of the file: one batch beyond the cursor, plus one complete line and one
+/// partial line before it.
 const UNKNOWN_LENGTH_MAX: u64 = (BATCH_LEAVES_MAX + 2) * LINE_LENGTH_MAX;
 /// Version of the cursor format.
 const CURSOR_VERSION: u32 = 1;
@@ -137,8 +139,8 @@ impl AuditSink for FileSink {
     }
 }
 
-/// Returns true if `new_origin` is the result of restoring `old_origin`. It then has a later epoch, or the same epoch
-/// with another key if the same backup was restored twice. A restore never produces the first epoch.
+/// Returns true if `new_origin` results from restoring `old_origin`. A restored log has a later epoch, or the same
+/// epoch and a different key if the same backup was restored twice. A restore never produces the first epoch.
 pub(super) fn is_restore_of_log(old_origin: &str, new_origin: &str) -> bool {
     let parts = |origin: &str| -> Option<(String, u64)> {
         let (log, epoch) = origin.rsplit_once('/')?;
@@ -201,7 +203,7 @@ impl SinkFiles {
         })
     }
 
-    /// Renames the copy of the log from before a restore, from which the new log has diverged.
+    /// Renames the file that contains the pre-restore log, because the new log has diverged from it.
     fn put_aside(&self, origin: &str) -> Result<(), SinkError> {
         let epoch = origin.rsplit('/').next().unwrap_or_default();
         let mut name = self.path.as_os_str().to_owned();

@@ -1,4 +1,4 @@
-//! A receiver that posts events as JSON over HTTP (`endpoint`), for log stores and webhooks.
+//! A receiver that posts events as JSON over HTTP (`endpoint`), for use with log stores and webhooks.
 //!
 //! If a key is configured, bodies are signed according to Standard Webhooks, whose libraries also reject replayed
 //! messages. Each event carries its log origin and index, so that receivers can deduplicate.

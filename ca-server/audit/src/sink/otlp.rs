@@ -52,7 +52,8 @@ impl RecordReceiver for OtlpReceiver {
     }
 }
 
-/// Extracts a partial-success report. Many receivers respond in another format, which is treated as full success.
+/// Extracts a partial-success report. Many receivers respond in a different format, and those responses are treated as
+/// a full success.
 fn partial_success(answer: Response<Bytes>) -> Option<PartialSuccess> {
     let kind = answer.headers().get(header::CONTENT_TYPE)?;
     let is_protobuf = kind.as_bytes().starts_with(b"application/x-protobuf");

@@ -1,10 +1,10 @@
 //! Protocol-independent delivery to remote receivers (`syslog`, `http` and `otlp`). `sink::coordinator` chooses the
 //! sending server.
 //!
-//! Delivery is at least once: each sink's cursor file in the data directory is written only after the receiver has
-//! accepted the preceding leaves. A rejected leaf does not block others. It is set aside and retried, since the fault
-//! may be the receiver's. A placeholder replaces it only if it keeps being rejected for an hour while others are
-//! accepted, or if too many leaves are waiting.
+//! Delivery is at-least-once, because each sink's cursor file in the data directory is written only after the receiver
+//! has accepted the preceding leaves. A rejected leaf does not block other leaves. It is set aside and retried, since
+//! the receiver may be at fault. It is replaced with a placeholder only if it is rejected for an hour while other
+//! leaves are accepted, or if too many leaves are awaiting retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -31,16 +31,17 @@ use super::{
 const FOLDER: &str = "audit-sinks";
 /// Version of the cursor format.
 const CURSOR_VERSION: u32 = 1;
-/// Number of rejections before a leaf is given up: the first attempt, a quick retry, and then one every
-/// [`RETRY_PERIOD`] for an hour.
+/// Number of rejections before giving up on a leaf. This covers the first attempt, a quick retry, and then one retry
+/// every [`RETRY_PERIOD`] for an hour.
 const REJECTIONS_PER_LEAF_MAX: u32 = 32;
 /// Number of final back-to-back attempts for a leaf, and then for its placeholder. A load balancer may have routed all
 /// earlier attempts to the same faulty backend.
 const LAST_ATTEMPTS: usize = 8;
-/// Maximum number of rejected leaves awaiting retry. Beyond this, the oldest is given up to make room.
+/// Maximum number of rejected leaves awaiting retry. Beyond this limit, the sink gives up on the oldest leaf to make
+/// room.
 const REJECTED_LEAVES_MAX: usize = 256;
-/// Number of consecutive rejections after which to back off from a receiver that accepts nothing. Bisecting a batch
-/// down to one leaf takes nine.
+/// Number of consecutive rejections before backing off from a receiver that rejects everything. Bisecting a batch down
+/// to a single leaf takes nine rejections.
 const CONSECUTIVE_REJECTIONS_MAX: usize = 16;
 
 /// An error delivering records to a receiver.
@@ -48,7 +49,7 @@ const CONSECUTIVE_REJECTIONS_MAX: usize = 16;
 pub enum DeliveryError {
     /// The receiver may accept the records later.
     Temporary(SinkError),
-    /// The receiver rejected some or all of the records themselves.
+    /// The receiver rejected some or all of the records because of their content.
     RejectedRecords(SinkError),
 }
 
@@ -63,7 +64,7 @@ pub trait RecordReceiver: Send + Sync + Debug {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RemoteCursor {
     version: u32,
-    /// The sink's name, for human readers, since the file name is a hash.
+    /// The sink's name, included for readability because the file name is a hash.
     sink: String,
     /// Origin of the log.
     log: String,
@@ -83,7 +84,7 @@ struct RejectedLeaf {
     before: Option<LastDeliveredLeaf>,
 }
 
-/// Delivers leaves to a remote receiver and remembers how far it got.
+/// Delivers leaves to a remote receiver and tracks delivery progress.
 #[derive(Debug)]
 pub struct RemoteSink {
     name: String,
@@ -100,7 +101,7 @@ pub struct RemoteSink {
 /// The in-memory delivery state for one log.
 #[derive(Debug, Default)]
 struct DeliveryState {
-    /// The receiver has everything up to this leaf, except the rejected ones.
+    /// All leaves up to this leaf have been delivered, except for rejected leaves.
     reached: Option<LastDeliveredLeaf>,
     /// The rejected leaves, by index.
     refused: BTreeMap<u64, RejectedLeaf>,
@@ -108,13 +109,14 @@ struct DeliveryState {
     tried_at: Option<Instant>,
     /// The leaves after `reached` that the receiver has accepted.
     taken: BTreeSet<u64>,
-    /// The last accepted record. If the receiver accepts it again but rejects another record, that record is at fault.
+    /// The last accepted record, used as a probe. If the receiver accepts it again but rejects another record, the
+    /// problem lies with the rejected record.
     sample: Option<SinkRecord>,
 }
 
 impl RemoteSink {
-    /// Creates a sink that keeps its cursor under `data_folder`. `placeholder_counter` counts the leaves that are given
-    /// up.
+    /// Creates a sink that stores its cursor under `data_folder`. `placeholder_counter` counts the leaves that are
+    /// replaced with placeholders.
     #[must_use]
     pub fn new(
         name: String,
@@ -149,7 +151,7 @@ impl RemoteSink {
         done.map_err(|error| failed(&self.cursor, error))?
     }
 
-    /// Saves the position to resume from after a restart, which is before the first rejected leaf.
+    /// Saves the position to resume from after a restart. The position never advances past the first rejected leaf.
     async fn save_position(&self) -> Result<(), SinkError> {
         let last = match self.progress.refused.values().next() {
             Some(refused) => &refused.before,
@@ -200,8 +202,8 @@ impl RemoteSink {
         Ok(fault)
     }
 
-    /// Sends a leaf unchanged, then with the current time, since some receivers reject old records. Returns true if
-    /// either was accepted.
+    /// Sends a leaf unchanged, then retries with the current time, since some receivers reject old records. Returns
+    /// true if either attempt succeeds.
     async fn insist(&mut self, leaf: &SinkRecord, times: usize) -> Result<bool, SinkError> {
         let late = leaf.with_send_time(self.clock.now());
         for (record, times) in [(leaf, 1), (&late, times.saturating_sub(1))] {
@@ -213,7 +215,7 @@ impl RemoteSink {
         Ok(false)
     }
 
-    /// Sends records, bisecting a rejected batch to find the offending ones and set them aside.
+    /// Sends records. A rejected batch is bisected to find the offending records, which are set aside.
     async fn hand_over(&mut self, records: &[SinkRecord]) -> Result<(), SinkError> {
         // A stack of the parts that remain to be sent, with the earliest on top.
         let mut parts = vec![records];
@@ -229,7 +231,8 @@ impl RemoteSink {
                 Err(DeliveryError::RejectedRecords(error)) => error,
             };
             refusals = usize::saturating_add(refusals, 1);
-            // If the receiver also rejects a record that it accepted before, it is at fault, not the leaves.
+            // If the receiver also rejects a record that it previously accepted, the problem is with the receiver
+            // rather than the leaves.
             takes_others = takes_others || self.takes_sample().await?;
             if !takes_others && refusals >= CONSECUTIVE_REJECTIONS_MAX {
                 return Err(error);
@@ -252,8 +255,8 @@ impl RemoteSink {
         }
     }
 
-    /// Returns true if the receiver accepts the sample again. Returns false if there is none, or it is now rejected as
-    /// too old.
+    /// Returns true if the receiver accepts the sample again. Returns false if there is no sample, or if the sample is
+    /// now rejected as too old.
     async fn takes_sample(&mut self) -> Result<bool, SinkError> {
         let Some(sample) = &self.progress.sample else {
             return Ok(false);
@@ -276,13 +279,13 @@ impl RemoteSink {
         });
     }
 
-    /// Counts a rejection of these leaves while others were accepted.
+    /// Increments the rejection count of leaves that were rejected while other leaves were accepted.
     fn count(&mut self, refused: &[u64]) {
         for index in refused {
             let Some(refused) = self.progress.refused.get_mut(index) else {
                 continue;
             };
-            // Warn on the second rejection; the first may be a fluke.
+            // Only warn on the second rejection, since the first may be transient.
             if refused.times == 1 {
                 tracing::warn!(
                     sink = self.name,
@@ -295,7 +298,7 @@ impl RemoteSink {
         }
     }
 
-    /// Retries the rejected leaves, and gives up those that have reached the limit.
+    /// Retries the rejected leaves, and gives up on any that have reached the retry limit.
     async fn retry(&mut self) -> Result<(), SinkError> {
         self.progress.tried_at = Some(Instant::now());
         let refused = self.progress.refused.values();
@@ -310,7 +313,7 @@ impl RemoteSink {
         self.save_position().await
     }
 
-    /// Gives up the oldest rejected leaves early to make room, but only if the receiver accepts `newest`.
+    /// Makes room by giving up early on the oldest rejected leaves, but only if the receiver accepts `newest`.
     async fn make_room(&mut self, newest: &SinkRecord) -> Result<(), SinkError> {
         if !self.insist(newest, 2).await? {
             return Err(SinkError::Failed {

@@ -1,7 +1,8 @@
 //! A receiver that sends each event's document as a syslog message (RFC 5424) over TLS (RFC 5425).
 //!
-//! Syslog has no acknowledgements, so each batch uses its own connection. The batch counts as read if the receiver
-//! closes the connection after this side does, and its host has acknowledged all data. Otherwise it is sent again.
+//! Syslog has no acknowledgements, so each batch uses its own connection. A batch is considered delivered if the
+//! receiver closes the connection after the sender does, and the receiver's host has acknowledged all data. Otherwise,
+//! the batch is resent.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! Formats records for a sink, optionally filtering by action and replacing SPIFFE IDs with commitments.
 //!
-//! Each record carries its log origin and index, so that receivers can deduplicate. A hidden SPIFFE ID has the same
-//! replacement throughout a log, whichever server sends it. Other fields that could reveal the ID are hidden too
-//! (`mintmark_events::document`).
+//! Each record includes its log origin and index, so that receivers can deduplicate. A hidden SPIFFE ID maps to the
+//! same replacement throughout a log, regardless of which server sends the record. Other fields that could reveal the
+//! ID are also hidden (`mintmark_events::document`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::{SinkError, SinkLeaf};
 
 /// Hex digits in a commitment (128 bits).
 const HIDDEN_DIGITS: usize = 32;
-/// Prefixes of the names to hide: a SPIFFE ID, or the hash of an overlong one.
+/// Prefixes of the names to hide: SPIFFE IDs, and the hashes that stand in for overlong SPIFFE IDs.
 const ID_PREFIXES: [&str; 2] = ["spiffe://", "sha256:"];
 
 /// Selects events by action. `entry.*` matches all actions that start with `entry.`.
@@ -43,7 +43,7 @@ impl ActionFilter {
     }
 }
 
-/// Provides an HMAC key that only the servers share, and that is stable for as long as the log's origin is.
+/// Provides an HMAC key that is known only to the servers and does not change unless the log's origin changes.
 #[derive(Clone)]
 pub struct IdHidingSecret(Arc<dyn Fn() -> Result<hmac::Key, KeyringError> + Send + Sync>);
 

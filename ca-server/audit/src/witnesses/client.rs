@@ -19,8 +19,8 @@ use crate::hashes::{HashStore, HashesError};
 
 /// Timeout per request, from connecting to the last byte of the response.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of requests per cosignature. The second uses the size that the witness reports, and the third allows
-/// for another server updating it in between.
+/// Maximum number of requests per cosignature. The second request uses the size reported by the witness, and the third
+/// covers a concurrent update by another server.
 const TRIES: usize = 3;
 /// Number of response characters quoted in an error.
 const RESPONSE_EXCERPT_MAX: usize = 100;
@@ -37,7 +37,7 @@ pub enum CosignError {
     /// This server lacks the hashes for a consistency proof.
     #[error("this server has no proof for it yet")]
     Proof(#[source] HashesError),
-    /// The witness does not know the log; its operator has to add it.
+    /// The log is not registered with the witness. The witness's operator must add it.
     #[error("it does not know this log; its operator has to add the key of the log")]
     UnknownLog,
     /// The witness has a different key for this log.
@@ -121,7 +121,7 @@ impl WitnessClient {
                     return added.map(|_| note).map_err(CosignError::InvalidResponse);
                 }
                 StatusCode::CONFLICT => match known_size(&answer) {
-                    // The witness is ahead of the log, or rejects the very size that it reports.
+                    // The witness is ahead of the log, or has rejected the same size that it reports.
                     Some(known) if known > size || known == old_size => {
                         return Err(CosignError::Fork(known));
                     }
@@ -130,7 +130,7 @@ impl WitnessClient {
                 },
                 StatusCode::NOT_FOUND => return Err(CosignError::UnknownLog),
                 StatusCode::FORBIDDEN => return Err(CosignError::LogKeyMismatch),
-                // The proof does not connect the witness's last checkpoint to this one.
+                // The consistency proof from the witness's last checkpoint to this checkpoint is invalid.
                 StatusCode::UNPROCESSABLE_ENTITY => return Err(CosignError::Fork(old_size)),
                 status => {
                     let response_excerpt = body.chars().take(RESPONSE_EXCERPT_MAX).collect();

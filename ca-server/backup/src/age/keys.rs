@@ -42,7 +42,7 @@ pub enum AgeKeyError {
     NoKeyInFile,
 }
 
-/// Returns the kind and the bytes of a key, so that errors can name what was given instead.
+/// Returns a key's type and bytes. The type lets errors report which kind of key was actually supplied.
 fn decode(text: &str) -> Result<(Hrp, Zeroizing<Vec<u8>>), AgeKeyError> {
     let (kind, bytes) = bech32::decode(text).map_err(|_| AgeKeyError::Malformed)?;
     let bytes = Zeroizing::new(bytes);
@@ -74,7 +74,7 @@ impl FromStr for AgeRecipient {
     }
 }
 
-/// Returns true if key agreement with this point gives zero, which it then does with every private key.
+/// Returns true if this is a low-order point, for which key agreement produces zero with any private key.
 fn has_low_order(point: &[u8]) -> bool {
     let Ok(probe) = PrivateKey::from_private_key(&X25519, &[1; KEY_BYTES]) else {
         return true;
@@ -101,7 +101,7 @@ pub(crate) fn encryptor(recipients: &[AgeRecipient]) -> Result<age::Encryptor, A
 pub struct AgeIdentity(pub(super) x25519::Identity);
 
 impl AgeIdentity {
-    /// Generates an identity. It is drawn from `entropy`, which is the FIPS module's generator in a FIPS build.
+    /// Generates an identity using `entropy`, which is the FIPS module's random number generator in a FIPS build.
     ///
     /// # Errors
     /// If the key cannot be encoded.

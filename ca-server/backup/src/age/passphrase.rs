@@ -13,8 +13,8 @@ use zeroize::Zeroizing;
 use super::error::{AgeError, SCRYPT_WORK_FACTOR_MAX};
 use super::stream::{BoundedFile, VERSION_LINE};
 
-/// The scrypt work factor (log2) that the `age` tool uses: 256 MiB of memory and about a second. The crate's default
-/// depends on the machine's speed, and can exceed the limit for decryption.
+/// The scrypt work factor (log2) used by the `age` tool, which takes 256 MiB of memory and about a second. The crate's
+/// default depends on the machine's speed and can exceed the limit for decryption.
 const SCRYPT_WORK_FACTOR: u8 = 18;
 const LABEL: &str = "AGE ENCRYPTED FILE";
 const BEGIN: &str = "-----BEGIN AGE ENCRYPTED FILE-----";
@@ -69,7 +69,8 @@ pub fn decrypt(content: &[u8], passphrase: &str) -> Result<Zeroizing<Vec<u8>>, A
     Ok(plain)
 }
 
-/// Removes the ASCII armor. Unlike the reader of `age`, it accepts text that an editor has indented or rewrapped.
+/// Removes the ASCII armor. Unlike the `age` crate's reader, this accepts text that has been indented or rewrapped by
+/// an editor.
 fn dearmor(text: &str) -> Result<Vec<u8>, AgeError> {
     let text = text.trim();
     let body = text

@@ -12,7 +12,8 @@ use super::keys::AgeIdentity;
 pub(super) const VERSION_LINE: &[u8] = b"age-encryption.org/v1\n";
 /// Maximum header size, which `age` does not limit. Mintmark's own headers are a few hundred bytes.
 const HEADER_BYTES_MAX: u64 = 64 * 1024;
-/// Maximum number of header lines, because `age` parses the header again after each. A recipient takes two.
+/// Maximum number of header lines. This is limited because `age` reparses the header after each line. Each recipient
+/// takes two lines.
 const HEADER_LINES_MAX: usize = 1_000;
 
 type Input<R> = BufReader<Chain<Cursor<Vec<u8>>, R>>;
@@ -46,7 +47,7 @@ impl<R: Read> BoundedFile<R> {
         Ok(Self { start, rest: input })
     }
 
-    /// Returns the scrypt work factor that the header states, or `None` if the file is not for a passphrase.
+    /// Returns the scrypt work factor from the header, or `None` if the file is not passphrase-encrypted.
     pub(super) fn work_factor(&self) -> Option<u32> {
         let stanza = self.start.split(|byte| *byte == b'\n').nth(1)?;
         let arguments = str::from_utf8(stanza).ok()?.strip_prefix("-> scrypt ")?;

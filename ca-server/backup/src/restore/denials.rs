@@ -1,8 +1,8 @@
-//! Classifies the bans, deletions and revocations that a restore lost, as found by `log_copy`, and decides how to replay
-//! each.
+//! Classifies the bans, deletions and revocations that were lost in a restore and found by `log_copy`, and determines
+//! how to replay each of them.
 //!
-//! A replay only ever removes access, because the copy of the log is not authenticated. If an event lacks the detail for
-//! an exact replay, its object is narrowed or withdrawn, and listed for an operator.
+//! A replay can only remove access, because the copy of the log is not authenticated. If an event is not detailed
+//! enough for an exact replay, the affected object is restricted or removed, and is listed for operator review.
 
 mod clusters;
 mod entries;
@@ -51,13 +51,13 @@ pub struct LostDenial {
     pub grant: Option<GrantChange>,
     /// For a federation, its state after the change.
     pub federation: Option<FederationChange>,
-    /// For an entry, its state after the change, to the extent that logs of every format have it.
+    /// For an entry change, the entry's new state, limited to the fields that all log formats record.
     pub entry: Option<EntryChange>,
     /// The whole change, if the log has it.
     pub change: Option<Change>,
-    /// For a ban, the selector of the agent's certificate or the name of its instance, if the log has it.
+    /// For a ban, the agent's certificate selector or instance name, if recorded in the log.
     pub certificate_selector: String,
-    /// In a report, what the restore did instead of an exact replay.
+    /// The action that the restore took instead of an exact replay. Used in reports.
     pub remedy: Remedy,
 }
 
@@ -125,7 +125,7 @@ impl From<wire::LostDenial> for LostDenial {
     }
 }
 
-/// A category of denials. Operators use these to select what a restore replays.
+/// A category of denials. Operators use these categories to select which denials are replayed during a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialKind {
     /// Agents that were banned, evicted or replaced, identity documents that were used, and deleted TPM enrolments.
@@ -199,7 +199,7 @@ impl DenialKind {
         }
     }
 
-    /// Returns true if the log never has enough detail to replay this kind.
+    /// Returns true if the log never records enough detail to replay this kind of denial.
     #[must_use]
     pub const fn needs_operator(self) -> bool {
         matches!(self, Self::EntryChanges | Self::Servers | Self::Settings)
@@ -261,7 +261,7 @@ pub enum DenialReplayStep {
     Deferred,
     /// The state does not contain the target of the denial.
     NothingToReplay,
-    /// Try these commands in order until one is accepted. An operator must do the rest.
+    /// Commands to try in order until one is accepted. An operator must complete the remaining steps manually.
     NeedsOperator(Vec<(Remedy, Body)>),
 }
 
@@ -279,7 +279,7 @@ pub enum ReplayOutcome {
     Applied,
     /// The target is gone, or was denied already.
     NotNeeded,
-    /// The denial is still needed, so it must be reported.
+    /// The command was rejected but the denial is still needed, so it must be reported.
     Refused,
 }
 
@@ -306,7 +306,7 @@ impl From<&CommandResult> for ReplayOutcome {
 pub struct PendingDenials {
     /// Agents whose old SVIDs must not readmit them.
     evicted_agents: Vec<String>,
-    /// Bans that `BanAgent` cannot express: the certificate selector, if any, by agent ID.
+    /// Bans that cannot be expressed with `BanAgent`. Maps each agent ID to its certificate selector, if any.
     bans: BTreeMap<String, String>,
     /// Authorities that must not be in the bundle.
     authorities: Vec<String>,
@@ -328,7 +328,8 @@ impl PendingDenials {
         };
         match withdrawal {
             W::AgentBan => self.ban(denial, state),
-            // The state may have the replaced key. The agent with the new one re-attests automatically.
+            // The restored state may still contain the replaced key. The agent that has the new key re-attests
+            // automatically.
             W::AgentEviction | W::AgentKeyReplacement => self.eviction(subject, state),
             W::InstanceJoin => restored_instance(subject, String::new()),
             W::TpmDeletion => deleted_tpm(subject, state),
@@ -347,7 +348,7 @@ impl PendingDenials {
                     ..TaintAuthority::default()
                 }))
             }
-            // An unknown authority must not be readmitted later on the evidence of a statement.
+            // Record the authority even if it is unknown, so that a statement cannot be used to readmit it later.
             W::AuthorityTaint | W::AuthorityRevocation => {
                 self.authorities.push(subject.to_owned());
                 DenialReplayStep::Deferred
@@ -398,7 +399,8 @@ impl PendingDenials {
         if is_known {
             return DenialReplayStep::Command(Body::BanAgent(BanAgent { agent_id }));
         }
-        // A running cluster of an earlier format cannot store the ban of an unknown agent, only refuse its old SVIDs.
+        // A running cluster that uses an earlier format cannot store a ban for an unknown agent. It can only reject the
+        // agent's old SVIDs.
         self.evicted_agents.push(agent_id);
         DenialReplayStep::LIST_ONLY
     }
@@ -408,7 +410,8 @@ impl PendingDenials {
             return DenialReplayStep::LIST_ONLY;
         };
         let agent_id = agent.to_string();
-        // An eviction lifts a ban. The copy may cancel one that it reported itself, but not one that the state has.
+        // An eviction lifts a ban. An eviction in the log copy may cancel a ban from the same copy, but not a ban that
+        // is already in the state.
         self.bans.remove(&agent_id);
         self.evicted_agents.push(agent_id.clone());
         match state.agent_record(&agent) {
@@ -418,7 +421,7 @@ impl PendingDenials {
         }
     }
 
-    /// Adds the denials that take effect when the new epoch starts to the command that starts it.
+    /// Adds the deferred denials to the command that starts the new epoch, so that they take effect with it.
     #[must_use]
     pub fn add_to(&self, epoch: BeginEpoch) -> BeginEpoch {
         let bans = self.bans.iter().map(|(agent, certificate)| LostBan {
@@ -450,7 +453,8 @@ pub fn has_entry(state: &State, id: &str) -> bool {
     EntryId::parse(id).is_ok_and(|id| state.entry(&id).is_some())
 }
 
-/// Resolves the subject of an agent's event, which is the hash of its ID if that does not fit into a leaf.
+/// Resolves the subject of an agent event. The subject is a hash of the agent ID if the ID is too long to fit in a
+/// leaf.
 fn named_agent(subject: &str, state: &State) -> Option<SpiffeId> {
     let Some(hash) = subject.strip_prefix("sha256:") else {
         return SpiffeId::parse(subject).ok();
@@ -491,7 +495,8 @@ fn changed_grant(denial: &LostDenial, state: &State, now: Timestamp) -> DenialRe
             DenialReplayStep::NothingToReplay
         }
         Some(mut new) if old.outlasts(&new) => {
-            // An earlier review date may have come with a later expiry, which must not be replayed.
+            // The change that brought the review date forward may also have extended the expiry. The extension must not
+            // be replayed.
             new.until = new.until.into_iter().chain(old.until).min();
             let grant = Some((&new).into());
             DenialReplayStep::Command(Body::PutGrant(PutGrant { grant }))
@@ -545,8 +550,8 @@ fn withheld_access(denial: &LostDenial, state: &State, now: Timestamp) -> Denial
     keep_operator_out(&denial.subject, state, Body::WithholdAccess(lockout))
 }
 
-/// An operator whose first sign-in is lost could simply sign in again. An API key can be revoked instead. The log does not
-/// identify a user, who would get a new ID, so sign-in is turned off.
+/// If an operator's first sign-in was lost in the restore, they could simply sign in again. For an API key, the key is
+/// revoked instead. A user cannot be identified from the log and would be assigned a new ID, so sign-in is disabled.
 fn keep_operator_out(subject: &str, state: &State, command: Body) -> DenialReplayStep {
     let Ok(id) = id_in(subject).parse::<OperatorId>() else {
         return DenialReplayStep::NothingToReplay;
@@ -571,7 +576,7 @@ fn withdrawn_authenticator(subject: &str, state: &State) -> DenialReplayStep {
     }
 }
 
-/// The log does not contain the changed issuer, so it is removed until an operator adds it again.
+/// The log does not contain the issuer's new configuration, so the issuer is removed until an operator adds it again.
 fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();
     if !state.token_issuers().any(|issuer| issuer.name == name) {
@@ -584,7 +589,8 @@ fn token_issuer(denial: &LostDenial, state: &State) -> DenialReplayStep {
     }
 }
 
-/// Also revokes a key that was only rotated: the old secret may have leaked, and the new one is lost.
+/// Revokes the key even if it was only rotated, because the old secret may have leaked and the new secret was lost in
+/// the restore.
 fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     let id = id_in(subject).to_owned();
     let is_known = id
@@ -596,7 +602,7 @@ fn revoked_key(subject: &str, state: &State) -> DenialReplayStep {
     }
 }
 
-/// The log does not contain a secret's new value and the old one may have leaked, so the secret is deleted until an
+/// The log does not contain a secret's new value, and the old value may have leaked, so the secret is deleted until an
 /// operator stores it again.
 fn secret(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let name = id_in(&denial.subject).to_owned();

@@ -4,7 +4,7 @@ use mintmark_consensus::store::StoreError;
 use mintmark_signer::KeyringError;
 use thiserror::Error;
 
-/// An error turning a restored state into the data of a new server.
+/// An error that occurred while initializing a new server's data from a restored state.
 #[derive(Debug, Error)]
 pub enum NewEpochError {
     #[error("cannot write the restored data")]

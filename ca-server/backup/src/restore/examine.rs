@@ -8,12 +8,13 @@ use mintmark_identity::statement::TrustDomainKeyPin;
 use super::log_copy::KnownLeaf;
 use crate::content::{self, BackupContentError, VerifiedBackup};
 
-/// A verified backup, with the end of its audit log.
+/// A verified backup and the tail of its audit log.
 #[derive(Debug)]
 pub struct ExaminedBackup {
     /// Contents of the backup.
     pub verified: VerifiedBackup,
-    /// The last leaves by index. A copy of the log with different leaves belongs to another cluster.
+    /// The most recent leaves, keyed by index. If a copy of the log has different leaves, it belongs to another
+    /// cluster.
     pub last_leaves: BTreeMap<u64, KnownLeaf>,
 }
 

@@ -1,7 +1,8 @@
-//! Reads a copy of the audit log to find the changes that a restored state lacks. `denials` replays them.
+//! Reads a copy of the audit log to find the changes missing from a restored state. The changes are replayed by
+//! `denials`.
 //!
-//! The copy is read once and sequentially, so it can come from a pipe. An invalid line is an error and is never
-//! skipped. A relevant event without a readable subject is also an error, unless its kind is excluded.
+//! The copy is read in a single sequential pass, so it can come from a pipe. Invalid lines cause an error and are never
+//! skipped. A relevant event with an unreadable subject is also an error, unless its kind is excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;
@@ -110,7 +111,7 @@ struct EntryPart {
     parent_id: String,
     #[serde(default)]
     entry_sha256: String,
-    /// The selectors that fit into the event. An overlong one appears only as a hash and is ignored.
+    /// The selectors that fit in the event. Selectors that are too long are recorded only as hashes and are ignored.
     #[serde(default)]
     selectors: Vec<String>,
 }
@@ -216,7 +217,7 @@ impl KnownLeaf {
             .map(|leaf| (leaf.index, leaf.into()))
     }
 
-    /// Returns whether the copy has the same event, or `None` if either side has lost it.
+    /// Returns whether the copy contains the same event, or `None` if the event has been lost on either side.
     fn agrees(&self, line: &Line) -> Option<bool> {
         if [&*self.action, &*line.action].contains(&LOST_LEAF_ACTION) {
             return None;
@@ -256,14 +257,14 @@ pub struct LostPeriod {
     pub overlaps_known_log: bool,
     /// The last X.509 authority that was activated.
     pub last_activated_authority: Option<ActivatedAuthority>,
-    /// The highest epoch that began in the lost period, by an earlier restore; 0 if there is none.
+    /// The highest epoch started by an earlier restore during the lost period, or 0 if there was none.
     pub last_epoch: u64,
-    /// The events that may be denials or undo one, with their log indexes.
+    /// Events that may be denials or may reverse a denial, with their log indexes.
     events: Vec<(u64, LostDenial)>,
 }
 
-/// Reads a copy in the JSON Lines format of `[[audit.file]]` and `mintmark audit tail --from 0 -o json`. The backup
-/// contains the first `known_leaf_count` events, of which `last_known_leaves` is a sample.
+/// Reads a copy in the JSON Lines format produced by `[[audit.file]]` and `mintmark audit tail --from 0 -o json`. The
+/// backup contains the first `known_leaf_count` events; `last_known_leaves` is a sample of them.
 ///
 /// # Errors
 /// See [`LogCopyError`].
@@ -293,8 +294,8 @@ pub fn read_log_copy(
     copy.finish(known_leaf_count, overlaps_known_log)
 }
 
-/// Like `read_log_copy`, for a running cluster whose events `known_leaves` provides. The lost period starts at the
-/// first event that differs.
+/// Like `read_log_copy`, but for a running cluster whose events are provided by `known_leaves`. The lost period starts
+/// at the first event that differs.
 ///
 /// # Errors
 /// If the copy is unusable, or `known_leaves` fails.
@@ -321,7 +322,7 @@ pub async fn read_log_copy_after_fork<E: From<LogCopyError>>(
 /// The state accumulated while reading a copy.
 #[derive(Default)]
 struct LogCopyReader {
-    /// The lost events by index; `None` for the majority that are irrelevant.
+    /// The lost events, keyed by index. Most events are irrelevant and are stored as `None`.
     lost: BTreeMap<u64, Option<LostDenial>>,
     last: Option<(u64, String)>,
     last_epoch: u64,
@@ -385,7 +386,7 @@ impl LogCopyReader {
     }
 }
 
-/// Gives each event its whole change, which may span several leaves, or none if a part is missing.
+/// Reassembles each event's change, which may span several leaves. If any part is missing, the change is omitted.
 fn join_continuations(events: impl Iterator<Item = (u64, LostDenial)>) -> Vec<(u64, LostDenial)> {
     let (mut assembler, mut joined) = (ChangeAssembler::default(), BTreeMap::new());
     for (index, mut event) in events {
@@ -407,7 +408,7 @@ fn join_continuations(events: impl Iterator<Item = (u64, LostDenial)>) -> Vec<(u
     joined.into_iter().collect()
 }
 
-/// Returns true if the action creates an object, which the restored state therefore never had.
+/// Returns true if the action creates an object, which means that the object does not exist in the restored state.
 fn is_creation(action: &str) -> bool {
     [
         "entry.create",
@@ -431,7 +432,8 @@ fn event(line: Line, at: Timestamp) -> Option<LostDenial> {
         return None;
     }
     let entry = line.entry.filter(|_| line.action.starts_with("entry."));
-    // Only these replays read the change, and a request to a running cluster has a size limit.
+    // Keep the change only for actions that need it for replay, because requests to a running cluster are limited in
+    // size.
     let reads_change = is_continuation(&line.action)
         || [
             "entry.update",
@@ -476,14 +478,15 @@ impl LostPeriod {
                 continue;
             }
             let about = object_of(event);
-            // The restored state never had this object, so later changes to it are irrelevant.
+            // This object never existed in the restored state, so later changes to it are irrelevant.
             if is_creation(&event.action) && !last.contains_key(&about) {
                 new.insert(about);
             }
-            // The operator of an API key has the key's ID.
+            // An API key's operator has the same ID as the key.
             let is_of_new_key = event.action.starts_with("operator.")
                 && new.contains(&("key", id_in(&event.subject)));
-            // Unlike other new objects, a federation can return from a configuration file, so its later changes matter.
+            // Unlike other new objects, a federation can be recreated from a configuration file, so later changes to it
+            // are still relevant.
             let is_new_federation =
                 event.action == "federation.create" && !last.contains_key(&about);
             if !new.contains(&about) && !is_of_new_key && !is_new_federation {
@@ -498,7 +501,7 @@ impl LostPeriod {
         let denials = last.into_iter().map(|(_, event)| {
             let mut denial = event.clone();
             as_replacement(&event.action).clone_into(&mut denial.action);
-            // An entry that was created again is a different one: it has lost the old one's secrets, for example.
+            // A recreated entry is distinct from the original. For example, it does not inherit the original's secrets.
             if deleted.contains(&object_of(event)) {
                 (denial.entry, denial.change) = (None, None);
             }
@@ -508,7 +511,8 @@ impl LostPeriod {
     }
 }
 
-/// Maps a creation to a change, for an object that was deleted and recreated while the restored state has its old version.
+/// Maps a create action to the corresponding update action. Used when an object was deleted and recreated, but the
+/// restored state still contains the old version.
 fn as_replacement(action: &str) -> &str {
     match action {
         "entry.create" => "entry.update",
@@ -522,7 +526,7 @@ fn as_replacement(action: &str) -> &str {
     }
 }
 
-/// Returns true if the event can be used. An unreadable subject is an error if the replay needs it.
+/// Returns true if the event can be used. Fails if the subject is unreadable but is required for replay.
 fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     let is_erased = event.subject.is_empty();
     if !is_erased && !event.subject.starts_with(HIDDEN_ID_PREFIX) {
@@ -540,7 +544,7 @@ fn is_legible(leaf: u64, event: &LostDenial) -> Result<bool, LogCopyError> {
     })
 }
 
-/// Identifies what an event is about. A later event about the same object supersedes an earlier one.
+/// Identifies the object that an event refers to. A later event for the same object supersedes an earlier one.
 fn object_of(event: &LostDenial) -> (&str, &str) {
     let subject = event.subject.as_str();
     match event.action.as_str() {
@@ -556,7 +560,7 @@ fn object_of(event: &LostDenial) -> (&str, &str) {
         "federation.create" | "federation.update" | "federation.refresh" | "federation.remove" => {
             ("federation", subject)
         }
-        // The subject is the new value, and the cluster has only one.
+        // These are cluster-wide singletons, and the subject holds the new value rather than an object ID.
         action @ ("approvals.change" | "policy.change") => (action, ""),
         action => (action, subject),
     }

@@ -22,7 +22,8 @@ use super::denials::LostDenial;
 use super::error::NewEpochError;
 use super::replay::Replay;
 
-/// Maximum number of epochs that a restore skips. The copy of the log that asks for it is not authenticated.
+/// Maximum number of epochs that a restore may skip. The limit is needed because the epoch comes from an
+/// unauthenticated copy of the log.
 const SKIPPED_EPOCHS_MAX: u64 = 32;
 
 /// Returns the pin of the state's trust-domain key.
@@ -59,7 +60,7 @@ pub struct RestoreReport {
 
 /// The only server of the new epoch.
 pub struct FirstServer<'a> {
-    /// Its record. The node ID and the peer certificate are assigned here.
+    /// The server's record. Its node ID and peer certificate are assigned by this module.
     pub record: Server,
     pub peer_key: &'a VerifiedCsr,
     pub keys: RestoredKeys,
@@ -76,11 +77,11 @@ pub struct NewEpoch {
 }
 
 impl NewEpoch {
-    /// Replays the denials and starts an epoch later than `taken_epoch`, the highest that earlier restores are known to
-    /// have started. Bundle sequence numbers start with the epoch, and federation partners refuse one that goes back.
+    /// Replays the denials and starts an epoch after `taken_epoch`, the highest epoch known from earlier restores.
+    /// Bundle sequence numbers are prefixed with the epoch, and federation partners reject any decrease.
     ///
     /// # Errors
-    /// If the keys cannot be opened, or the state refuses a command.
+    /// Fails if the keys cannot be decrypted or the state rejects a command.
     pub fn begin(
         host: &Host,
         state: State,
@@ -143,7 +144,8 @@ impl NewEpoch {
         &self.server
     }
 
-    /// Appends the new audit events to `leaves`, which holds those of the restored state, and writes the state.
+    /// Appends the new audit events to `leaves`, which already contains the restored state's events, and writes the
+    /// state to disk.
     ///
     /// # Errors
     /// If a store cannot be written.

@@ -1,5 +1,5 @@
-//! Replays lost denials on a state that no server runs. A restore does this before it writes the state, and a dry run does
-//! it on a copy.
+//! Replays lost denials against an offline state. A restore does this before writing the state to disk, while a dry run
+//! operates on a copy.
 //!
 //! Each step is a command that goes through `apply()` and produces its audit event, as if it came from the Raft log.
 
@@ -19,7 +19,7 @@ pub struct Replay {
     pub state: State,
     /// The audit leaves that the replay appended.
     pub leaves: Vec<Vec<u8>>,
-    /// How many denials took effect, or will when the epoch starts.
+    /// Number of denials that have taken effect or will take effect when the epoch starts.
     pub replayed_count: usize,
     /// The denials that were not replayed exactly, each with its remedy.
     pub manual_denials: Vec<LostDenial>,
@@ -40,8 +40,8 @@ impl Replay {
         }
     }
 
-    /// Replays the denials for a cluster that continues with a single server. No older build has to understand its state,
-    /// so the format is raised first.
+    /// Replays the denials for a cluster that will continue with a single server. The state is first upgraded to the
+    /// newest format, since no older build needs to read it.
     ///
     /// # Errors
     /// If the format cannot be raised.

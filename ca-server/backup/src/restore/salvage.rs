@@ -6,7 +6,7 @@ use mintmark_consensus::store::leaves::{LeafStore, ReadLeavesError};
 /// Bytes of leaves copied per read.
 const LEAVES_BYTES: usize = 1024 * 1024;
 
-/// Copies all audit leaves that this server has, leaving gaps for the rest.
+/// Copies all audit leaves available on this server, leaving gaps where leaves are missing.
 pub async fn copy_leaves(from: &LeafStore, to: &LeafStore) -> Result<(), StoreError> {
     let (mut next, end) = (0, from.size());
     while next < end {

@@ -1,5 +1,5 @@
-//! Errors of [`super::Consensus`], with one variant per case that a caller handles differently. Errors from opening,
-//! proposing and membership changes are defined in their own modules.
+//! Errors returned by [`super::Consensus`], with a variant for each case that callers handle differently. Errors from
+//! opening, proposing and membership changes are defined in their own modules.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub enum RaftFault {
         "the cluster has a different disk on record for this member; remove it and admit it under a new id"
     )]
     DiskWiped,
-    /// A peer detected that this member lost entries that it had acknowledged.
+    /// A peer detected that this member has lost previously acknowledged entries.
     #[error(
         "this member has lost log entries that it had acknowledged; remove it and admit it \
          under a new id"

@@ -201,7 +201,7 @@ impl<S: ReplicatedState> Consensus<S> {
             },
             stop: tasks.cancellation_token(),
         };
-        // It hashes the whole audit log, and no commit waits for it.
+        // Backfill runs at normal priority because it hashes the whole audit log and commits do not depend on it.
         ordinary_tasks.spawn("audit leaf backfill", backfill.run());
         let watch_over = until(
             tasks.cancellation_token(),
@@ -241,7 +241,7 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 }
 
-/// Picks the most specific startup error: a store fault is more informative than openraft's error.
+/// Picks the most specific startup error, preferring a store fault over openraft's less informative error.
 fn open_error<S: ReplicatedState>(
     log: &LogStore,
     machine: &StateMachine<S>,
@@ -260,7 +260,7 @@ async fn lead_if_alone(raft: &Raft, own: NodeId) {
         let membership = state.membership_state.effective();
         membership.voter_ids().eq([own])
     });
-    // Either call fails only if consensus has stopped, which the status reports.
+    // These calls only fail if consensus has stopped, which is reported through the status.
     if matches!(is_alone.await, Ok(true)) {
         let _ = raft.trigger().elect().await;
     }
@@ -268,9 +268,9 @@ async fn lead_if_alone(raft: &Raft, own: NodeId) {
 
 /// Reconciles the log with the checkpoint.
 ///
-/// Purging never passes the last durable checkpoint, so a log that starts after it means that the checkpoint was lost.
-/// openraft would report missing entries, which points the operator to the wrong file. A log that is behind an
-/// installed snapshot is advanced to it.
+/// The log is never purged past the last durable checkpoint, so if it starts later, the checkpoint has been lost.
+/// openraft would report this as missing entries, pointing the operator to the wrong file. If the log is behind an
+/// installed snapshot, it is advanced to that snapshot.
 fn match_checkpoint<S: ReplicatedState>(
     log: &LogStore,
     machine: &StateMachine<S>,
@@ -295,7 +295,7 @@ async fn until(stop: CancellationToken, work: impl Future<Output = ()>) {
     }
 }
 
-/// Triggers a snapshot when the log has grown large in bytes, regardless of the number of entries.
+/// Triggers a snapshot based on the log's size in bytes, regardless of the number of entries.
 async fn save_when_outgrown<S: ReplicatedState>(raft: Raft, machine: StateMachine<S>) {
     loop {
         machine.wait_until_snapshot_due().await;
@@ -310,7 +310,7 @@ async fn halt_when_diverged(raft: Raft, digests: StateDigests) {
     let mut fault = digests.watch_divergence();
     if fault.wait_for(Option::is_some).await.is_ok() {
         tracing::error!("the replicated state differs between members; stopping this server");
-        // A panic in the library was reported when it happened.
+        // Ignore the result, since any panic in openraft has already been reported.
         let _ = raft.shutdown().await;
     }
 }

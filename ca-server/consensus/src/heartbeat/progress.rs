@@ -1,6 +1,7 @@
-//! Detects a leader that cannot commit although its heartbeats arrive.
+//! Detects a leader that cannot commit even though its heartbeats are being delivered.
 //!
-//! Entries use another connection than heartbeats, and an MTU black hole drops only large packets.
+//! This can happen because entries and heartbeats use separate connections, and an MTU black hole drops only large
+//! packets.
 
 use tokio::time::Instant;
 
@@ -27,7 +28,7 @@ impl ProgressMonitor {
         }
     }
 
-    /// Reports the leader's progress to the quorum tracker, from which followers learn of it.
+    /// Reports the leader's progress to the quorum tracker, from where it is propagated to followers.
     pub(super) fn update(&mut self, metrics: &RaftMetrics, links: &PeerLinks) {
         let voters = || {
             let voters = metrics.membership_config.membership().voter_ids();
@@ -64,7 +65,8 @@ impl ProgressMonitor {
             .record_own_progress(committed.unwrap_or(0), is_stuck);
     }
 
-    /// A commit in this term proves a quorum too. Responses alone would not, just after a voter was added.
+    /// A commit in the current term also proves that there was a quorum. Responses alone are not sufficient right after
+    /// a voter has been added.
     fn has_had_quorum(metrics: &RaftMetrics, links: &PeerLinks) -> bool {
         let committed = links.log.last_committed();
         committed.is_some_and(|id| id.leader_id == metrics.vote.leader_id)

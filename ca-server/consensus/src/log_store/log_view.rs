@@ -1,7 +1,7 @@
-//! The in-memory view of the log, which runs ahead of the disk: bounds, vote, metadata and tail.
+//! The in-memory view of the log's bounds, vote, metadata and tail. It may be ahead of the state on disk.
 //!
 //! The tail is contiguous, ends at the last entry, and contains every entry that is not yet durable. Durable entries
-//! stay while there is room, because replication and apply read them next.
+//! stay cached as space permits, because they are about to be replicated and applied.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ const ENTRY_BYTES: usize = 64;
 pub struct InMemoryLogState {
     last: Option<LogId>,
     purged: Option<LogId>,
-    /// Index of the first entry; meaningless while there is none.
+    /// Index of the first entry. Not meaningful if the log is empty.
     first: u64,
     vote: Option<Vote>,
     committed: Option<LogId>,
     peers: BTreeMap<NodeId, pb::PeerMemory>,
     tail: BTreeMap<u64, Entry>,
     tail_bytes: usize,
-    /// The first entry of every leader, so that the id of any entry is known here.
+    /// The first log ID of each leader, from which the ID of any entry can be derived.
     first_log_ids_by_leader: BTreeMap<u64, LogId>,
     /// Entries below this index are durable.
     durable_end: u64,
@@ -66,7 +66,7 @@ pub fn set_write_stage(entry: &Entry, stage: WriteStage) {
 }
 
 impl InMemoryLogState {
-    /// The view of a log that was just opened, with the first log id of every leader.
+    /// Builds the view of a newly opened log, given the first log ID of each leader.
     pub fn from_disk(
         purged: Option<LogId>,
         first_log_ids_by_leader: BTreeMap<u64, LogId>,
@@ -147,7 +147,7 @@ impl InMemoryLogState {
         self.truncation_count
     }
 
-    /// Appends entries. Returns the current truncation count and the removals to write with them.
+    /// Appends entries. Returns the current truncation count and the pending removals to write along with the entries.
     pub fn append(&mut self, entries: &[Entry]) -> (u64, RemovedEntries) {
         if let Some(entry) = entries.first()
             && self.last == self.purged

@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use crate::links::smooth;
 
-/// How long after the last write the average still describes the disk.
+/// How long after the last write the average is still considered representative.
 const RECENT: Duration = Duration::from_secs(10);
 
-/// Times the writes of one log, which happen one at a time. Clones share the measurements.
+/// Measures the duration of a log's writes, which are sequential. Clones share the measurements.
 #[derive(Debug, Clone, Default)]
 pub struct SyncTimer(Arc<Mutex<Measurements>>);
 

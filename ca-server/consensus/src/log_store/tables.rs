@@ -1,6 +1,7 @@
 //! The tables of the log file, and their verification at startup.
 //!
-//! A log opens only if it has an owner, no damaged record, and contiguous entries with non-decreasing leader IDs.
+//! A log can only be opened if it has an owner, contains no corrupt records, and its entries are contiguous with
+//! non-decreasing leader IDs.
 
 use std::collections::BTreeMap;
 

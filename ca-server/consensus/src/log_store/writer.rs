@@ -26,7 +26,7 @@ use crate::store::StoreError;
 use crate::store::database::{ChecksummedDatabase, RecordWriter};
 use crate::type_config::{Entry, LogId, NodeId, TypeConfig, Vote};
 
-/// Maximum jobs per transaction, which bounds the latency of the first.
+/// Maximum number of jobs per transaction. This bounds the latency of the first job.
 const JOBS_PER_COMMIT_MAX: usize = 256;
 /// Number of deferred jobs that forces a write.
 const DEFERRED_JOBS_MAX: usize = 64;
@@ -209,7 +209,7 @@ impl LogWriter {
         }
     }
 
-    /// Rejects all pending jobs and closes the channel to later ones.
+    /// Rejects all pending jobs and closes the channel so that no more can be submitted.
     fn fail(&mut self, fault: &StoreError, waiters: Vec<WriteWaiter>) {
         tracing::error!(error = %fault, "the log can no longer be written; stopping this server");
         self.with_view(|view| view.fail(fault.clone()));

@@ -1,10 +1,10 @@
-//! Batches queued commands into log entries, and assigns their time.
+//! Batches queued commands into log entries and assigns their timestamps.
 //!
 //! - The next entry is submitted when the previous one is durable locally, so commands accumulate while the disk is
 //!   busy.
-//! - No entry takes its time from a clock that is not known to be good.
+//! - Entries are only timestamped using a clock that is known to be in sync.
 //! - An entry that openraft rejects before it reaches the log is reported as refused.
-//! - An entry whose outcome openraft never reports does not block later entries.
+//! - If openraft never reports the outcome of an entry, later entries are not blocked.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::type_config::{NodeId, Raft};
 
 mod backlog;
 
-/// Entries that are written but not yet applied: several round trips' worth.
+/// Maximum number of entries that have been written but not yet applied. This covers several round trips.
 const UNAPPLIED_MAX: usize = 32;
 
 /// Writes the leader's proposals.
@@ -48,8 +48,8 @@ impl ProposalBatcher {
         let mut last_time_ms = i64::MIN;
         let mut backlog = Backlog::default();
         loop {
-            // A leader without followers applies nothing. Unbounded, it would fill its log with entries that may be
-            // void.
+            // A leader that has lost its followers cannot apply entries. Without this limit, it would fill its log with
+            // entries that may turn out to be void.
             let permit = Arc::clone(&unapplied).acquire_owned();
             let Ok(permit) = backlog.receive_until(&mut self.pending, permit).await else {
                 return;
@@ -64,9 +64,10 @@ impl ProposalBatcher {
                 }
             }
             backlog.receive_ready(&mut self.pending);
-            // One look: a clock that jumps after it is judged at the next one.
+            // Read the time and clock state together. If the clock jumps afterwards, the next read detects it.
             let (time, state) = self.clocks.read_time();
-            // Not accepted, so that the proposers try again: perhaps another server leads by then.
+            // Report the commands as not accepted so that the proposers retry, by which time another server may be the
+            // leader.
             if !state.is_good() {
                 refuse_all(backlog.take_all(), &not_accepted(None));
                 continue;
@@ -88,7 +89,7 @@ impl ProposalBatcher {
             });
             let written = async {
                 tokio::select! {
-                    // Either way the disk is free for the next entry.
+                    // In either case, the disk is ready for the next entry.
                     _ = stage.wait_for(|stage| *stage == WriteStage::Durable) => {}
                     _ = &mut finished => {}
                 }
@@ -154,14 +155,14 @@ async fn decide(
                             log_index,
                             result: Box::new(result),
                         },
-                        // It was void, because it was meant for another term.
+                        // The command was void because it was proposed for a different term.
                         None => not_accepted(None),
                     },
                 );
             }
         }
-        // The library answers so both when it never took the entry and when a new
-        // leader cut it off; only the log knows which.
+        // openraft returns this error both when it never accepted the entry and when a new leader truncated it. Only
+        // the log can distinguish the two cases.
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) if untouched => {
             refuse_all(verdicts, &not_accepted(to.leader_id));
         }

@@ -1,8 +1,8 @@
 //! Keeps commands out of the log until the cluster's format allows them.
 //!
-//! Refusing them in `apply()` would be too late: a server of the previous release stops at a command that it does not
-//! know, and could never replay that log after a rollback. The proposer checks, because the leader may be older, and
-//! the leader checks forwarded commands, because the proposer may be older.
+//! Rejecting them in `apply()` would be too late, because a server running the previous release halts on an unknown
+//! command and could never replay the log after a rollback. Both sides perform the check: the proposer because the
+//! leader may be older, and the leader, for forwarded commands, because the proposer may be older.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::ProposeOutcome;
 use crate::replicated_state::ReplicatedState;
 use crate::state_machine::StateMachine;
 
-/// A command needs a newer format than the cluster has.
+/// A command requires a newer format than the cluster currently uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{}", newer_format_needed_message(*current, *needed))]
 pub struct FormatTooOld {
@@ -47,14 +47,14 @@ impl FormatGate {
         body.map_or(FORMAT_FIRST, |body| (self.min_format)(actor, body))
     }
 
-    /// Checks that the cluster has this format. The local state may lag, so a refusal is final only after `catch_up`,
-    /// whose error is returned as the outer one.
+    /// Checks that the cluster supports this format. The local state may be stale, so a rejection is final only after
+    /// `catch_up` has run. If `catch_up` fails, its error is returned as the outer error.
     pub async fn check<E>(
         &self,
         needed: u32,
         catch_up: impl Future<Output = Result<(), E>>,
     ) -> Result<Result<(), FormatTooOld>, E> {
-        // Most commands are of the first format, and need not wait for the state's lock.
+        // Most commands only require the first format, so avoid taking the state lock for them.
         if needed <= FORMAT_FIRST || needed <= (self.current)() {
             return Ok(Ok(()));
         }
@@ -68,8 +68,8 @@ impl FormatGate {
 }
 
 impl From<FormatTooOld> for ProposeOutcome {
-    /// Reports the refusal as the result of a command that changed nothing, which followers of every release pass on to
-    /// their caller. They have all applied index 0, so they do not wait.
+    /// Converts the rejection into a no-op command result, which followers running any release relay to their caller.
+    /// Every follower has already applied index 0, so none of them waits.
     fn from(refusal: FormatTooOld) -> Self {
         let result = pb::CommandResult {
             refusal: pb::Refusal::Format.into(),

@@ -24,8 +24,8 @@ pub type IndexedTable = TableDefinition<'static, u64, &'static [u8]>;
 /// A table of checksummed records, keyed by name.
 pub type NamedTable = TableDefinition<'static, &'static str, &'static [u8]>;
 
-/// The most content with which a record fits one 4 KiB page. `redb` rounds larger ones up to a power of two, which wastes
-/// up to half of the space.
+/// Maximum content length for a record to fit in one 4 KiB page. `redb` rounds larger records up to a power of two,
+/// which wastes up to half of the space.
 pub const PAGE_CONTENT_LEN: usize = 4064;
 
 /// Page cache of one file. A server has three.
@@ -37,17 +37,17 @@ pub enum CommitMode {
     /// One sync per commit. Crash recovery checks the whole file, so it must stay small. An incomplete last commit is
     /// treated as never acknowledged.
     OnePhase,
-    /// Two syncs; reopening after a crash is immediate. For files with rare commits.
+    /// Two syncs per commit, with no recovery delay after a crash. Suited to files with infrequent commits.
     TwoPhase,
 }
 
 /// How much of a file is verified when it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageVerification {
-    /// Verify every page. For files in which a missing record would go unnoticed: a flipped bit can hide a record,
-    /// whose checksum is then never checked.
+    /// Verify every page. Use this for files in which a missing record would go unnoticed, since a bit flip can hide a
+    /// record so that its checksum is never checked.
     AllAtOpen,
-    /// Verify pages on access. For files of any size whose readers know which records must exist.
+    /// Verify pages on access. Suitable for files of any size, provided that readers know which records must exist.
     WhenRead,
 }
 
@@ -58,8 +58,8 @@ const FIRST_PAGE: usize = 4096;
 /// Upper bound on the size of a file without records.
 const EMPTY_FILE_LEN_MAX: u64 = 16 * 1024 * 1024;
 
-/// Returns true if a power failure interrupted `redb` while it was creating the file. `redb` rejects such a file, which
-/// holds no data: it has no magic number and only its first page is written.
+/// Returns true if a power failure interrupted `redb` while it was creating the file. The file then holds no data and
+/// is rejected by `redb`: it has no magic number, and only its first page is written.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -104,8 +104,8 @@ impl ChecksummedDatabase {
             disk.remove_file(path).map_err(io)?;
         }
         let backend = disk.open_store(path).map_err(io)?;
-        // On a corrupt file, `redb` may fail an assertion before it detects the damage. None of its state is kept after
-        // such a panic.
+        // On a corrupt file, `redb` may fail an assertion before it detects the corruption. All `redb` state is
+        // discarded after the panic.
         let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
             Builder::new()
                 .set_cache_size(CACHE_BYTES)
@@ -135,7 +135,7 @@ impl ChecksummedDatabase {
     /// Runs `work` in a transaction that is durable on return. This call blocks.
     ///
     /// # Errors
-    /// Returns errors from `work` or the disk, after which the file rejects all writes.
+    /// Fails if `work` or the disk returns an error. The file then rejects all further writes.
     pub fn write<R>(
         &self,
         work: impl FnOnce(&RecordWriter) -> Result<R, StoreError>,
@@ -150,7 +150,7 @@ impl ChecksummedDatabase {
         result
     }
 
-    /// Returns true if a write has failed, which closes the file to further writes.
+    /// Returns true if a write has failed, in which case the file rejects further writes.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.fault.borrow().is_some()

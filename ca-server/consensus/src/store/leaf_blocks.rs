@@ -14,7 +14,7 @@ use prost::encoding::{decode_varint, encode_varint};
 pub const BLOCK_LEAVES: u64 = 256;
 /// Leaves in a run. Part of the stored format.
 const RUN_LEAVES: usize = 32;
-/// Most of a compressed leaf is hashes, so higher levels cost CPU and gain little.
+/// A compressed leaf consists mostly of hashes, so higher levels would use more CPU for little gain.
 const COMPRESSION_LEVEL: u8 = 2;
 
 /// Encodes the leaves of one block.
@@ -30,7 +30,7 @@ pub fn encode(leaves: &[Bytes]) -> Vec<u8> {
     block
 }
 
-/// Decodes the leaves at these offsets of a block. Returns `None` if the block is malformed or ends before them.
+/// Decodes the leaves at the given offsets in a block. Returns `None` if the block is malformed or too short.
 pub fn decode(mut block: &[u8], offsets: Range<usize>) -> Option<Vec<Bytes>> {
     let mut leaves = Vec::with_capacity(offsets.len());
     for first in (0..offsets.end).step_by(RUN_LEAVES) {
@@ -44,7 +44,7 @@ pub fn decode(mut block: &[u8], offsets: Range<usize>) -> Option<Vec<Bytes>> {
         for offset in first..end.min(offsets.end) {
             let leaf = take_item(&mut rest)?;
             if offset >= offsets.start {
-                // A slice of the run would keep all of it in memory.
+                // Copy the leaf, because a slice would keep the entire run in memory.
                 leaves.push(Bytes::copy_from_slice(leaf));
             }
         }

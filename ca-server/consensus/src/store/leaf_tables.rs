@@ -1,7 +1,7 @@
 //! The two layouts of audit leaves in their database: one row per leaf, and compressed blocks (decision 0110).
 //!
-//! Rows hold the incomplete last block, and everything that was written before format 6. A row takes precedence over the
-//! block that covers its index, which is how the leaves of a damaged block are restored a few at a time.
+//! Rows store the incomplete last block and all leaves written before format 6. A row takes precedence over the block
+//! that covers its index, so the leaves of a corrupt block can be restored incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +14,7 @@ use super::record::RecordDamage;
 use super::{LEAVES_FILE, StoreError};
 
 const ROWS: IndexedTable = IndexedTable::new("leaves");
-/// Blocks, split into parts. The key is the block's number, followed by the part's.
+/// Blocks, split into parts. The key is the block number followed by the part number.
 const BLOCKS: IndexedTable = IndexedTable::new("blocks");
 const PART_BITS: u32 = 20;
 
@@ -90,7 +90,7 @@ impl StoredRange {
     }
 }
 
-/// Reads a range that lies within one block. Returns no leaves if there is no such block.
+/// Reads a range within a single block. Returns no leaves if the block does not exist.
 fn read_block(reader: &RecordReader, range: &Range<u64>) -> Result<Vec<Bytes>, StoreError> {
     let number = range.start / BLOCK_LEAVES;
     let damaged = || StoreError::Damaged {
@@ -101,7 +101,7 @@ fn read_block(reader: &RecordReader, range: &Range<u64>) -> Result<Vec<Bytes>, S
     let mut keys = keys_of(number);
     let mut block = Vec::new();
     reader.range(BLOCKS, keys.start, keys.end, |key, part| {
-        // A part that has disappeared has no checksum that could fail.
+        // Checksums cannot detect a missing part, so check that the keys are consecutive.
         if keys.next() != Some(key) {
             return Err(damaged());
         }
@@ -121,7 +121,7 @@ fn read_block(reader: &RecordReader, range: &Range<u64>) -> Result<Vec<Bytes>, S
 pub struct PackedBlocks(BTreeMap<u64, Vec<u8>>);
 
 impl PackedBlocks {
-    /// Encodes each block that `changed` touches and whose leaves are all available. This call blocks.
+    /// Encodes each block affected by `changed`, provided that all of its leaves are available. This call blocks.
     pub fn pack(reader: &RecordReader, changed: &BTreeMap<u64, Bytes>) -> Result<Self, StoreError> {
         let numbers: BTreeSet<u64> = changed.keys().map(|index| index / BLOCK_LEAVES).collect();
         let mut packed = Self::default();
@@ -139,7 +139,7 @@ impl PackedBlocks {
         Ok(packed)
     }
 
-    /// Writes the blocks in place of their rows, and the other leaves of `changed` as rows.
+    /// Writes the blocks, replacing the rows they cover, and writes the remaining leaves in `changed` as rows.
     pub fn write(
         &self,
         writer: &RecordWriter,

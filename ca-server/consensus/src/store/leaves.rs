@@ -38,7 +38,7 @@ const READ_AHEAD_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, Error)]
 pub enum ReadLeavesError {
-    /// A leaf of the range is still being fetched from peers.
+    /// A leaf in the range is still being fetched from peers.
     #[error("audit event {first_unreadable} has not been replicated to this server yet")]
     NotFetchedYet {
         /// The first such leaf.
@@ -119,8 +119,8 @@ impl LeafStore {
         })))
     }
 
-    /// Writes compressed blocks from now on. Releases before format 6 would take their leaves for lost, so call this
-    /// only when such a release can no longer start on this directory.
+    /// Enables writing compressed blocks. Releases before format 6 would treat the leaves in these blocks as lost, so
+    /// call this only once those releases can no longer start from this directory.
     pub fn enable_compact_layout(&self) {
         self.0.is_compact.store(true, Ordering::Relaxed);
     }
@@ -155,7 +155,7 @@ impl LeafStore {
                     memory.waiting.insert(index, Bytes::copy_from_slice(leaf));
                 }
                 Ok(_) => {}
-                // The failed read marked it missing, so store the replayed copy.
+                // The failed read marked the leaf as missing, so store the replayed copy.
                 Err(StoreError::Damaged { .. } | StoreError::Missing { .. }) => {
                     self.take_in(index, &[leaf.to_vec()]);
                 }
@@ -227,7 +227,7 @@ impl LeafStore {
         self.memory().manifest.missing.first()
     }
 
-    /// The first leaf from `start` on that has to be fetched.
+    /// The first leaf at or after `start` that must be fetched.
     #[must_use]
     pub fn first_missing_index_from(&self, start: u64) -> Option<u64> {
         self.memory().manifest.missing.first_within(start, u64::MAX)
@@ -264,13 +264,13 @@ impl LeafStore {
             .saturating_add(manifest.unverified.count())
     }
 
-    /// Returns the number of leaves that no member has any more.
+    /// Returns the number of leaves that have been lost on all members.
     #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.memory().manifest.lost.count()
     }
 
-    /// Records all leaves that are stored as placeholders of lost ones. The next flush makes the record durable.
+    /// Sets which leaves are lost and stored as placeholders. The change is persisted by the next flush.
     pub fn set_lost(&self, lost: RangeSet) {
         let mut memory = self.memory();
         memory.manifest.lost = lost;
@@ -525,8 +525,8 @@ impl LeafRanges {
         }
     }
 
-    /// Marks damaged or unreadable leaves as missing. Returns the ranges to log: a scan may find one leaf at a time, so
-    /// leaves that only extend a gap are left out.
+    /// Marks corrupt or unreadable leaves as missing, and returns the ranges to log. Leaves that merely extend an
+    /// existing gap are omitted, because a scan may find them one at a time.
     fn lose(&mut self, indexes: impl Iterator<Item = u64>) -> RangeSet {
         let manifest = &mut self.manifest;
         let damaged = indexes.filter(|index| *index < manifest.end);

@@ -35,7 +35,7 @@ rule_files! {
 /// Parses all built-in rules.
 ///
 /// # Errors
-/// If a file is invalid, which a test rules out.
+/// Fails if a built-in file is invalid. A test ensures that this does not happen.
 pub fn builtin_rules() -> Result<Vec<DetectionRule>, RuleError> {
     let mut rules = Vec::new();
     for (name, content) in RULE_FILES {

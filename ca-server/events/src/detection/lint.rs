@@ -1,4 +1,4 @@
-//! Finds the fields and values in a detection rule that no audit event has.
+//! Checks detection rules for fields and values that never occur in audit events.
 
 use mintmark_proto::mintmark::state::v1::Role;
 use mintmark_runtime::config::closest_word;
@@ -7,7 +7,7 @@ use mintmark_state::{DECISION_ACCEPTED, DECISION_DENIED};
 use super::pattern::matches_pattern;
 use crate::action::unknown_action;
 
-/// The fields of an audit event that have a single value.
+/// The single-valued fields of an audit event.
 const FIELDS: &str = "\
     action actor approval.action approval.action_sha256 approval.public_key approval.request approval.signature \
     approval.subject attestation.evidence_sha256 attestation.method attestation.selectors attestation.spki_sha256 \
@@ -22,7 +22,7 @@ const FIELDS: &str = "\
 const LISTS: &str = "\
     attestation.shown change.fields entry.selectors federation.authority_hashes federation.redirects missing";
 
-/// Explains why a rule never finds a value in this field.
+/// Returns an explanation if this field never has a value that a rule can match.
 pub(super) fn field_problem(field: &str) -> Option<String> {
     let fields: Vec<&str> = FIELDS.split_whitespace().collect();
     if fields.contains(&field) {
@@ -52,7 +52,7 @@ pub(super) fn field_problem(field: &str) -> Option<String> {
     ))
 }
 
-/// Explains why no value of the field matches this wildcard pattern.
+/// Returns an explanation if this wildcard pattern cannot match any value of the field.
 pub(super) fn value_problem(field: &str, pattern: &str) -> Option<String> {
     let values: Vec<String> = match field {
         "action" => return unknown_action(pattern),

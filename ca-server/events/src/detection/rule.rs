@@ -1,7 +1,8 @@
 //! Parses detection rules in the Sigma format, so that the same files work in existing SIEM systems.
 //!
-//! An unsupported Sigma feature is rejected by name and never ignored, because a rule that silently matches nothing is
-//! indistinguishable from a quiet log. A rule with a part that can never match still runs, and carries a warning.
+//! Unsupported Sigma features are never ignored. They cause an error that names the feature, because a rule that
+//! silently matches nothing would look like an absence of suspicious activity. If only part of a rule can never match,
+//! the rule still runs, with a warning.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,7 @@ use super::event::{AuditEvent, scalar_text};
 use super::lint::{field_problem, value_problem};
 use super::pattern::matches_pattern;
 
-/// An error for a file that has no rules, or an invalid one.
+/// An error for a file that contains no rules or an invalid rule.
 #[derive(Debug, Error)]
 #[error("{file}: {problem}")]
 pub struct RuleError {
@@ -68,7 +69,7 @@ pub struct DetectionRule {
     pub warnings: Vec<String>,
 }
 
-/// A number of events about one party within a time window.
+/// The number of events for one party that must occur within a time window.
 #[derive(Debug, Clone)]
 pub struct Threshold {
     pub count: usize,
@@ -96,7 +97,7 @@ struct FieldPattern {
 enum ValuePattern {
     Absent,
     Text(String),
-    /// A number that compares with this one as the function requires.
+    /// A numeric comparison, consisting of a predicate on the ordering and the value to compare against.
     Number(fn(Ordering) -> bool, i64),
 }
 
@@ -296,7 +297,7 @@ pub fn parse_rules(file: &str, content: &[u8]) -> Result<Vec<DetectionRule>, Rul
 }
 
 impl RuleDocument {
-    /// Returns the name by which other documents refer to this one.
+    /// Returns the name that other documents use to reference this document.
     fn word(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.title.clone())
     }

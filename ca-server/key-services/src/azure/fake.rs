@@ -1,5 +1,5 @@
-//! A fake of Key Vault, written from its REST reference. Its keys are `rsa`, `p256`, `p384`, and `signer`, an RSA key that
-//! may only sign.
+//! A fake Key Vault, based on the REST API reference. Its keys are `rsa`, `p256`, `p384`, and `signer`, a sign-only RSA
+//! key.
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,
@@ -42,7 +42,7 @@ const BAD_PARAMETER: Failure = (400, "BadParameter", "The parameter is incorrect
 pub struct VaultState {
     /// Fails every authenticated request.
     pub failure: Option<Failure>,
-    /// The versions of each key, of which the last is current. An RSA version is the index of its test key.
+    /// The versions of each key, with the current version last. For RSA, the version is the index of the test key.
     pub versions: Vec<usize>,
 }
 

@@ -1,5 +1,5 @@
-//! A fake of Cloud KMS, written from its REST reference. It has one key ring, whose keys are named after their
-//! algorithms: `aes`, `aes2`, `p256`, `p384`, `rsa`, `pss` and `mldsa`.
+//! A fake Cloud KMS, based on the REST API reference. It has one key ring, whose keys are named after their algorithms:
+//! `aes`, `aes2`, `p256`, `p384`, `rsa`, `pss` and `mldsa`.
 #![allow(
     clippy::unwrap_used,
     clippy::missing_panics_doc,

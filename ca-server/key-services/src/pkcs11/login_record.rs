@@ -1,8 +1,8 @@
-//! Remembers rejected PINs on disk, because a token locks after a few failed logins.
+//! Records rejected PINs on disk, because a token locks after a few failed logins.
 //!
-//! The record is shared by all processes that use the directory, and survives a crash loop. An attempt is recorded
-//! before it is made. Only digests of rejected PINs are stored, and only until a login succeeds, since a mistyped PIN
-//! resembles the right one.
+//! The record is shared by all processes that use the directory, and survives a crash loop. Each login attempt is
+//! recorded in advance. Rejected PINs are stored only as digests, and only until a login succeeds, because a mistyped
+//! PIN is usually close to the correct PIN.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -113,8 +113,8 @@ impl LoginRecord {
     }
 }
 
-/// Keeps files created by root, for example with `doctor`, usable by the server. For other users
-/// this fails harmlessly.
+/// Ensures that the server can use files created by root, for example by `doctor`. For other users, the call fails
+/// harmlessly.
 fn adopt_parent_owner(disk: &dyn Disk, path: &Path) {
     if let Some(Ok(owner)) = path.parent().map(|parent| disk.owner(parent)) {
         let _ = disk.change_owner(path, owner);

@@ -17,7 +17,7 @@ const POINT_BYTES: [usize; 2] = [65, 97];
 pub fn spki_of(key: &KeyAttributes) -> Option<Vec<u8>> {
     match key {
         KeyAttributes::Ec { parameters, point } => {
-            // The standard puts the point into an OCTET STRING, but some tokens do not. Both start with 0x04.
+            // The standard wraps the point in an OCTET STRING, but some tokens do not. Both encodings start with 0x04.
             let point = if POINT_BYTES.contains(&point.len()) {
                 point.as_slice()
             } else {

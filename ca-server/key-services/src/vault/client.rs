@@ -1,7 +1,7 @@
 //! Authenticated requests to Vault or OpenBao.
 //!
-//! Credential and CA files are read for each use, so they can be replaced. Nothing runs in the background: an expired
-//! login is repeated, and a fixed token is renewed, in the course of a request.
+//! Credential and CA files are read on each use, so they can be replaced. There are no background tasks. The client
+//! logs in again or renews a fixed token as part of a request.
 
 use std::fmt;
 use std::path::Path;
@@ -34,8 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Minimum time between two renewals of a fixed token.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// Time before a rejected AppRole secret is sent again. By default, five failures that are less than 15 minutes apart
-/// lock the role for all servers.
+/// Delay before a rejected AppRole secret is retried. By default, five failures less than 15 minutes apart lock the
+/// role for all servers.
 const REJECTED_SECRET_PAUSE: Duration = Duration::from_secs(3600);
 
 /// A client for one server, with one identity.
@@ -83,7 +83,8 @@ impl fmt::Debug for VaultClient {
 }
 
 impl VaultClient {
-    /// Validates the settings without any I/O. `subject`, such as `Vault key transit/a`, starts every error.
+    /// Validates the settings without any I/O. Every error message is prefixed with `subject`, such as
+    /// `Vault key transit/a`.
     ///
     /// # Errors
     /// [`ErrorKind::Misconfigured`].
@@ -144,7 +145,7 @@ impl VaultClient {
     ) -> Result<T, KeyServiceError> {
         let (token, is_cached) = self.token().await?;
         let mut response = self.send(path, body, Some(&token)).await?;
-        // The token may have been revoked or used up, or predate a change of the role's policies.
+        // The token may have been revoked or exhausted, or may predate a change to the role's policies.
         if is_cached && response.status() == StatusCode::FORBIDDEN {
             self.session.lock().await.token = None;
             let (token, _) = self.token().await?;
@@ -162,7 +163,7 @@ impl VaultClient {
             Credentials::TokenFile(path) => return Ok((self.header(&self.secret(path)?)?, false)),
             Credentials::Login(login) => login,
         };
-        // Held during the login, so that concurrent requests share it.
+        // Hold the lock during login, so that concurrent requests share a single login.
         let mut session = self.session.lock().await;
         let now = self.host.clock.now();
         if let Some((token, _)) = session.token.as_ref().filter(|(_, until)| now < *until) {
@@ -194,7 +195,7 @@ impl VaultClient {
         if matches!(status, StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN) {
             error.kind = ErrorKind::WrongCredentials;
         }
-        // A locked role is reported with 403, also for the right secret, so only 400 condemns the secret.
+        // A locked role returns 403 even for the correct secret, so only 400 indicates an invalid secret.
         if login.has_lockout && status == StatusCode::BAD_REQUEST {
             session.rejected = Some(RejectedSecret {
                 secret,
@@ -242,7 +243,8 @@ impl VaultClient {
         Ok(header)
     }
 
-    /// Sends a request once: callers retry with their own deadlines, and a repeated login counts towards a lockout.
+    /// Sends a request without retrying, because callers retry with their own deadlines and repeated logins count
+    /// towards a lockout.
     async fn send(
         &self,
         path: &str,
@@ -290,7 +292,7 @@ impl VaultClient {
             content.and_then(|pem| pem::parse_certificates(&pem).map_err(|e| e.to_string()));
         match roots {
             Ok(roots) => Ok(Some(roots)),
-            // With plain HTTP, the file matters only if a standby redirects to HTTPS.
+            // With plain HTTP, the CA file is needed only if a standby redirects to HTTPS.
             Err(_) if !self.connection.address.is_https() => Ok(Some(Vec::new())),
             Err(error) => {
                 let detail = format!("cannot read {}: {error}", path.display());

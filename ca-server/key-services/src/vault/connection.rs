@@ -1,4 +1,4 @@
-//! The address of a Vault or OpenBao server and the credentials for it, from the configuration and the environment.
+//! The address and credentials of a Vault or OpenBao server, read from the configuration and the environment.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ pub struct ConnectionConfig {
     pub namespace: Option<String>,
     /// PEM file that replaces the system's roots. Defaults to `VAULT_CACERT` or `BAO_CACERT`.
     pub ca_file: Option<PathBuf>,
-    /// A file with a token. Without any credential setting, `VAULT_TOKEN` or `BAO_TOKEN` is used.
+    /// Path of a token file. If no credentials are configured, `VAULT_TOKEN` or `BAO_TOKEN` is used.
     pub token_file: Option<PathBuf>,
     /// Log in with AppRole.
     pub approle: Option<AppRoleConfig>,
@@ -51,14 +51,14 @@ pub(super) enum Credentials {
     Login(Login),
 }
 
-/// A login method that exchanges a role and the secret in a file for a token.
+/// A login method that obtains a token using a role and a secret read from a file.
 pub(super) struct Login {
     pub path: String,
     /// The name of the role's field, and the role.
     pub role: (&'static str, String),
     /// The name of the secret's field, and its file.
     pub secret: (&'static str, PathBuf),
-    /// Whether the server locks the role after a few wrong secrets.
+    /// Whether the server locks out the role after several failed login attempts.
     pub has_lockout: bool,
 }
 
@@ -126,8 +126,8 @@ impl ConnectionConfig {
     }
 }
 
-/// Returns a configured value, or else that of `VAULT_suffix` or `BAO_suffix`. Guessing between two values could send
-/// one server's token to the other.
+/// Returns the configured value, falling back to `VAULT_suffix` or `BAO_suffix`. Fails if the two variables differ,
+/// because guessing could send one server's token to the other server.
 fn setting<T: From<String>>(
     configured: Option<T>,
     environment: &Environment,

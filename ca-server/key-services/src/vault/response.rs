@@ -1,6 +1,7 @@
 //! Parses responses, and classifies rejections.
 //!
-//! The status is often misleading: a retired key version is reported with 500. So the message is examined first.
+//! The error message is checked before the HTTP status, because the status is often misleading. For example, a retired
+//! key version is reported with status 500.
 
 use http::StatusCode;
 use mintmark_runtime::http::vault::response_messages;
@@ -32,7 +33,7 @@ const MESSAGES: [(&str, ErrorKind); 17] = [
     ("could not decode", ErrorKind::InvalidCiphertext),
 ];
 
-/// Parses the response to a request for `path`. `name` is for the error.
+/// Parses the response to a request for `path`. `name` is used in error messages.
 ///
 /// # Errors
 /// If the request was rejected, or the body is not a `T`.
@@ -43,7 +44,7 @@ pub fn parse_response<T: DeserializeOwned>(
     body: &[u8],
 ) -> Result<T, KeyServiceError> {
     if status.is_success() {
-        // serde's message may quote a value, which may be a secret.
+        // Discard serde's error message, since it may quote a secret value.
         return serde_json::from_slice(body).map_err(|_| {
             let detail = format!("the response to {path} lacks the expected JSON fields");
             KeyServiceError::new(ErrorKind::InvalidResponse, name, detail)
@@ -58,14 +59,14 @@ pub fn parse_response<T: DeserializeOwned>(
     let known = MESSAGES.iter().find(|(part, _)| message.contains(part));
     let kind = match (known, status.as_u16()) {
         (Some((_, kind)), _) => *kind,
-        // A policy's denial comes in a list, "1 error occurred: …". The bare form means an unknown token.
+        // Policy denials are reported as a list ("1 error occurred: …"). The bare message indicates an unknown token.
         (None, 403) if message == "permission denied" && !text.contains("occurred:") => {
             ErrorKind::WrongCredentials
         }
         (None, 401) => ErrorKind::WrongCredentials,
         (None, 403) => ErrorKind::PermissionDenied,
         (None, 404) => ErrorKind::KeyNotFound,
-        // 412: a replica lags. 472 and 473: the node is a standby.
+        // 412 means that a replica is lagging. 472 and 473 mean that the node is a standby.
         (None, 408 | 412 | 429 | 472 | 473 | 500..) => ErrorKind::Unavailable,
         (None, _) => ErrorKind::InvalidResponse,
     };

@@ -20,7 +20,7 @@ use crate::{
     ErrorKind, KeyContext, KeyService, KeyServiceError, PublicKey, SignatureAlgorithm, Wrapped,
 };
 
-/// The settings of a transit key. See [`ConnectionConfig`] for those about the server.
+/// The settings of a transit key. See [`ConnectionConfig`] for the connection settings.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransitConfig {
@@ -82,7 +82,7 @@ pub struct KeyDescription {
     #[serde(rename = "type")]
     key_type: String,
     latest_version: u32,
-    /// By version: the creation time of a symmetric key, or an object with the public key.
+    /// Maps each key version to its creation time (for symmetric keys) or to an object containing the public key.
     keys: BTreeMap<u32, Value>,
     #[serde(default)]
     min_encryption_version: u32,
@@ -91,7 +91,8 @@ pub struct KeyDescription {
 }
 
 impl KeyDescription {
-    /// Returns the pinned or latest version and its entry, if it may encrypt or sign.
+    /// Returns the pinned or latest version and its entry, provided that the version can be used for encryption or
+    /// signing.
     fn usable(&self, name: &str, pinned: Option<u32>) -> Result<(u32, &Value), KeyServiceError> {
         let version = pinned.unwrap_or(self.latest_version);
         let (kind, detail) = match self.keys.get(&version) {
@@ -109,7 +110,7 @@ impl KeyDescription {
         Err(KeyServiceError::new(kind, name, detail))
     }
 
-    /// Returns the public key of the pinned or latest version. `name` is for the error.
+    /// Returns the public key of the pinned or latest version. `name` is used in error messages.
     ///
     /// # Errors
     /// If the version is missing or disabled, or the key is not a supported signing key.
@@ -157,12 +158,12 @@ impl TransitKey {
         self.client.read(&self.path("keys")).await
     }
 
-    /// Transit keys have no unique ID, but a key that replaces another has a later creation time.
+    /// Transit keys have no unique ID, but a recreated key can be recognized by its later creation time.
     fn key_id(&self, version: u32, created: &Value) -> String {
         format!("{}/{}:v{version}:{created}", self.mount, self.key)
     }
 
-    /// Returns true if none of the key's versions is the one that `key_id` names.
+    /// Returns true if `key_id` does not match any version of the key.
     async fn is_replaced(&self, key_id: &str) -> bool {
         self.describe().await.is_ok_and(|description| {
             let mut versions = description.keys.iter();
@@ -190,7 +191,8 @@ impl KeyService for TransitKey {
         plaintext: &[u8],
         associated_data: &[u8],
     ) -> Result<Wrapped, KeyServiceError> {
-        // Encrypting with a name that does not exist creates the key, if the token may.
+        // Check that the key exists first. Encrypting with a nonexistent key name would create the key if the token has
+        // permission to do so.
         let description = self.describe().await?;
         let (version, created) = description.usable(self.client.name(), self.version)?;
         let body = json!({

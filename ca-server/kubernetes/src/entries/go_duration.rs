@@ -1,4 +1,4 @@
-//! Durations as Go's `time.ParseDuration` reads them, such as `1h30m` and `1.5h`.
+//! Parses durations in the format of Go's `time.ParseDuration`, such as `1h30m` and `1.5h`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub fn parse(text: &str) -> Option<Duration> {
             "s" => 1.0,
             "m" => 60.0,
             "h" => 3_600.0,
-            // Not in Go, but in all of our own durations.
+            // Go does not support this unit, but Mintmark accepts it in all other durations.
             "d" => 86_400.0,
             _ => return None,
         };

@@ -1,6 +1,6 @@
 //! Parses `ClusterSPIFFEID` and `ClusterStaticEntry` (`spire.spiffe.io/v1alpha1`) and converts them to entries.
 //!
-//! An invalid resource keeps its error message and does not affect other resources.
+//! If a resource is invalid, its error message is retained and other resources are unaffected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,9 +28,10 @@ const FALLBACK_LABEL: &str = "mintmark-fallback";
 pub struct ClusterSpiffeId {
     pub metadata: ObjectMetadata,
     class_name: String,
-    /// Whether it has a status that another controller may own.
+    /// Whether the resource has a status that may belong to another controller.
     pub has_foreign_status: bool,
-    /// Also known if the rule is invalid, so that a typo does not give the selected pods a fallback identity.
+    /// The pod selection. It is retained even if the rule is invalid, so that a typo does not cause the selected pods
+    /// to receive a fallback identity.
     pub selection: Option<PodSelection>,
     /// The parsed spec, or the reason why it is invalid.
     pub rule: Result<PodEntryRule, String>,
@@ -61,7 +62,7 @@ pub struct PodEntryRule {
 #[serde(from = "Value")]
 pub struct ClusterStaticEntry {
     pub metadata: ObjectMetadata,
-    /// Whether it has a status that another controller may own.
+    /// Whether the resource has a status that may belong to another controller.
     pub has_foreign_status: bool,
     spec: Result<StaticEntrySpec, String>,
 }

@@ -1,4 +1,4 @@
-//! The `[kubernetes.entries]` section, without which no entries are created from custom resources.
+//! The `[kubernetes.entries]` section. If it is absent, no entries are created from custom resources.
 
 use mintmark_proto::mintmark::kubernetes::v1::Cluster;
 use mintmark_runtime::kubernetes::is_object_name;
@@ -15,13 +15,14 @@ const DEFAULT_IGNORED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "sp
 pub struct RawEntrySettings {
     /// Domain of the cluster's services; default `cluster.local`.
     pub cluster_domain: Option<String>,
-    /// Names or regular expressions of namespaces whose pods get no entries; default `kube-system`, `kube-public` and `spire-system`.
+    /// Namespaces to ignore, as names or regular expressions. No entries are created for their pods. Defaults to
+    /// `kube-system`, `kube-public` and `spire-system`.
     pub ignore_namespaces: Option<Vec<String>>,
-    /// Handle only resources with this `className`; default: resources without one.
+    /// Handle only resources with this `className`. By default, only resources without a class name are handled.
     pub class_name: Option<String>,
     /// Whether resources without a `className` are handled too.
     pub watch_classless: bool,
-    /// Whether resources may assign identities that lead to a role or a secret.
+    /// Whether resources may assign identities that grant access to a role or a secret.
     pub allow_roles: bool,
 }
 
@@ -87,7 +88,7 @@ impl RawEntrySettings {
 }
 
 impl EntrySettings {
-    /// Returns the settings of a connected cluster that the configuration file does not describe.
+    /// Returns the settings for a connected cluster that is not defined in the configuration file.
     #[must_use]
     pub fn of_connected(cluster: &Cluster) -> Self {
         let raw = RawEntrySettings {
@@ -99,7 +100,7 @@ impl EntrySettings {
     }
 
     /// # Errors
-    /// The message for a resource of a class that this controller does not handle.
+    /// An error message if the resource belongs to a class that this controller does not handle.
     pub fn check_class(&self, class_name: &str) -> Result<(), String> {
         if class_name == self.class_name || class_name.is_empty() && self.watches_classless {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Reports on custom resources: statistics in their status, and an event if there is a problem.
+//! Updates the status of custom resources with statistics, and records an event if there is a problem.
 //!
 //! A status is written only when it changes.
 

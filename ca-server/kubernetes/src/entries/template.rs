@@ -52,7 +52,7 @@ pub enum TemplateError {
         name: String,
         closest: Option<&'static str>,
     },
-    /// The object lacks a label, an element or an optional field.
+    /// A label, element or optional field is missing from the object.
     #[error("there is no {0}")]
     Missing(String),
     #[error("{0}")]
@@ -84,13 +84,14 @@ enum Expression {
     Call {
         function: Function,
         arguments: Vec<Expression>,
-        /// The previous stage of a pipeline. It is evaluated first, and passed last.
+        /// The previous stage of a pipeline. It is evaluated first, and its result is passed as the last argument.
         piped: Option<Box<Expression>>,
     },
 }
 
 impl Template {
-    /// Parses a template, and checks its fields, also in branches that no pod takes yet.
+    /// Parses a template and validates its field references, including those in branches that are not currently taken
+    /// for any pod.
     ///
     /// # Errors
     /// See [`TemplateError`].
@@ -103,10 +104,10 @@ impl Template {
         Ok(Self(parts))
     }
 
-    /// Renders the template. `context` has Go's names at the top level, and Kubernetes JSON below.
+    /// Renders the template. The top-level keys of `context` are Go field names, and their values are Kubernetes JSON.
     ///
     /// # Errors
-    /// If a value is missing, or a function cannot use it.
+    /// If a value is missing, or is not a valid argument for a function.
     pub fn render(&self, context: &Value) -> Result<String, TemplateError> {
         let mut text = String::new();
         render(&self.0, &GoValue::new(GoType::ROOT, context), &mut text)?;
@@ -135,7 +136,7 @@ fn check_parts(parts: &[Part], dot: GoType) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Returns the type of an expression, as far as it matters for finding fields.
+/// Infers the type of an expression, to the extent needed to resolve field references.
 fn check(expression: &Expression, dot: GoType) -> Result<GoType, TemplateError> {
     match expression {
         Expression::Dot => Ok(dot),

@@ -21,10 +21,11 @@ use crate::settings::ClusterName;
 
 /// ID prefix of managed entries.
 pub const ID_PREFIX: &str = "k8s.";
-/// Replaces the resource UID in the ID of a static entry.
+/// Used in place of the resource UID in the ID of a static entry.
 const STATIC_ENTRY_MARKER: &str = "static";
 
-/// Maximum number of resources per pod in a connected cluster. The leader's memory grows with resources times pods.
+/// Maximum number of resources per pod in a connected cluster. The leader's memory usage is proportional to the number
+/// of resources multiplied by the number of pods.
 const RESOURCES_PER_POD_MAX: usize = 32;
 
 /// A watch event for one kind of object.
@@ -39,7 +40,7 @@ pub enum ViewChange {
 }
 
 impl ViewChange {
-    /// Returns true for a complete list, in which objects are deleted by omission.
+    /// Returns true for a complete list. Objects that are missing from a complete list are treated as deleted.
     #[must_use]
     pub fn is_list(&self) -> bool {
         matches!(
@@ -71,7 +72,8 @@ pub enum EntryOutcome {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DesiredEntries {
     pub entries: Vec<RegistrationEntry>,
-    /// Entries of invalid resources. They stay as they are, so that a typo does not take identities from running pods.
+    /// Entries that belong to invalid resources. They are left unchanged, so that a typo does not cause running pods to
+    /// lose their identities.
     pub unchanged: Vec<EntryId>,
     /// Outcomes by resource UID.
     pub outcomes: BTreeMap<String, EntryOutcome>,
@@ -194,7 +196,7 @@ impl KubernetesView {
             .extend(pods.map(|(uid, _)| uid.clone()));
     }
 
-    /// Marks all known owners dirty, along with `owners`, which have existing entries.
+    /// Marks all known owners as dirty, as well as `owners`, the owners of existing entries.
     pub fn mark_all_dirty(&mut self, owners: impl IntoIterator<Item = String>) {
         self.dirty_owner_uids.extend(owners);
         self.dirty_owner_uids.extend(self.pods.keys().cloned());
@@ -359,8 +361,9 @@ impl KubernetesView {
         checked.map(|()| entry).map_err(|error| error.to_string())
     }
 
-    /// Returns the DNS names of the services that a pod backs. A slice can name any pod, but counts only in its own
-    /// namespace. Names outside the cluster's assignment are omitted, since the resource cannot choose them.
+    /// Returns the DNS names of the services that a pod backs. An endpoint slice can reference any pod, but only pods
+    /// in the slice's own namespace are considered. Names outside the cluster's assignment are omitted, since the
+    /// resource has no control over them.
     fn service_names(&self, pod: &ObjectMetadata) -> Vec<String> {
         let all = self.services.values();
         let own = all.filter(|one| one.pod_uids.contains(&pod.uid));

@@ -19,7 +19,7 @@ pub struct Namespace {
 #[serde(from = "Value")]
 pub struct PodOrNode {
     pub metadata: ObjectMetadata,
-    /// For a pod, its node; empty until it is scheduled.
+    /// The node that a pod is scheduled on. Empty until the pod is scheduled.
     pub node_name: String,
     /// For a pod, whether it has terminated.
     pub has_ended: bool,
@@ -87,7 +87,8 @@ impl PodOrNode {
 impl From<EndpointSlice> for ServicePods {
     fn from(slice: EndpointSlice) -> Self {
         let service = slice.metadata.labels.get("kubernetes.io/service-name");
-        // Kubernetes does not validate the label. A name with dots could be that of another namespace's service.
+        // Kubernetes does not validate the label, and a name containing dots could collide with a service in another
+        // namespace.
         let service = service.filter(|name| is_object_name(name) && !name.contains('.'));
         let namespace = slice.metadata.namespace;
         let endpoints = slice.endpoints.into_iter().flatten();

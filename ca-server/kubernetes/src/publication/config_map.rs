@@ -1,6 +1,6 @@
 //! Publishes the trust bundle in a Kubernetes ConfigMap, which pods can mount.
 //!
-//! The server owns only the bundle's two keys, and leaves the rest of the ConfigMap unchanged.
+//! The server manages only the two keys that hold the bundle, and leaves the rest of the ConfigMap unchanged.
 
 use std::path::PathBuf;
 
@@ -28,13 +28,13 @@ const DOCUMENT_KEY: &str = "bundle.json";
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawConfigMap {
-    /// Namespace of the ConfigMap; default: that of the server's pod.
+    /// Namespace of the ConfigMap. Defaults to the namespace of the server's pod.
     pub namespace: Option<String>,
     /// Name of the ConfigMap; default `mintmark-bundle`.
     pub name: Option<String>,
     /// Key for the PEM certificates; default `bundle.pem`.
     pub key: Option<String>,
-    /// Path of a kubeconfig; default: use the service account of the server's pod.
+    /// Path of a kubeconfig file. By default, the service account of the server's pod is used.
     pub kubeconfig: Option<PathBuf>,
 }
 

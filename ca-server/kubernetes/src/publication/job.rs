@@ -1,7 +1,7 @@
 //! Publishes the trust bundle when it changes.
 //!
-//! Each publisher runs in its own task and retries indefinitely, so nothing else waits for it. A server without quorum
-//! publishes nothing, so that a stale bundle does not displace a newer one.
+//! Each publisher runs in its own task and retries indefinitely, so it never blocks other work. A server without a
+//! quorum does not publish, so that a stale bundle cannot overwrite a newer one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,8 +113,8 @@ impl Default for PublicationProgress {
 }
 
 impl PublicationProgress {
-    /// Returns true if the bundle should be published now. An empty bundle never is, because it would invalidate every
-    /// SVID of the trust domain.
+    /// Returns true if the bundle should be published now. An empty bundle is never published, because it would
+    /// invalidate every SVID in the trust domain.
     fn is_due(&self, present: Option<&Arc<Bundle>>, now: Instant) -> bool {
         let Some(present) = present.filter(|bundle| !bundle.is_empty()) else {
             return false;

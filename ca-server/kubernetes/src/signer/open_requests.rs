@@ -1,6 +1,6 @@
 //! The queue of pending Pod Certificate requests. This module does no I/O.
 //!
-//! A request is handled by at most one task at a time, and becomes due again soon after an entry matches its pod.
+//! A request is handled by at most one task at a time, and is retried shortly after an entry starts to match its pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -19,7 +19,7 @@ use super::request::CertificateRequest;
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Base delay after a transient error.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of consecutive failures after which a transient error is reported too.
+/// Number of consecutive failures after which even a transient error is reported.
 const FAILURES_BEFORE_REPORT: u32 = 3;
 /// Maximum number of pods checked for a matching entry per call.
 const PODS_PER_ENTRY_CHECK: usize = 500;
@@ -107,7 +107,8 @@ impl OpenRequests {
         Some(Arc::clone(&open.request))
     }
 
-    /// Makes waiting requests due if an entry now matches their pod. Each call checks a limited batch.
+    /// Schedules waiting requests for an immediate retry if an entry now matches their pod. Each call checks a limited
+    /// number of requests.
     pub fn wake_requests_with_entries(
         &mut self,
         now: Instant,

@@ -139,7 +139,7 @@ impl CertificateRequestStatus {
         }))
     }
 
-    /// Builds a denial. It is permanent: the pod never gets a certificate for this volume.
+    /// Builds a denial. Denials are permanent, so the pod will never receive a certificate for this volume.
     #[must_use]
     pub fn denied(reason: &str, message: &str, now: Timestamp) -> Self {
         Self(json!({"conditions": [condition("Denied", reason, message, now)]}))

@@ -1,4 +1,4 @@
-//! Collects the status page's data for each request. Costlier data is cached in `recent`.
+//! Collects the status page's data for each request. Data that is expensive to compute is cached in `recent`.
 //!
 //! Every list is truncated, and read from an index that is already in the required order.
 

@@ -39,7 +39,7 @@ pub struct AgentRow {
 /// Recent agents and audit events for the status page.
 #[derive(Debug, Default)]
 pub struct RecentActivity {
-    /// The agents whose SVIDs expire first, which includes those that have stopped renewing.
+    /// The agents whose SVIDs expire soonest, including any agents that have stopped renewing.
     pub agents: Vec<AgentRow>,
     /// SVIDs issued by the whole cluster in the last minute; `None` when the log cannot be read.
     pub svids_issued_last_minute: Option<u64>,

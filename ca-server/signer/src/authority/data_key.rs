@@ -1,7 +1,7 @@
 //! Rotates the vault's data key after a server has been removed.
 //!
-//! The new key is generated here, and leaves this server only wrapped for the remaining servers. Each step
-//! (`mintmark_state::DataKeyStep`) is a single command, so the next leader can continue where this one stopped.
+//! The new key is generated on this server, and is only ever sent to the remaining servers in wrapped form. Each step
+//! (`mintmark_state::DataKeyStep`) is a single command, so a new leader can resume an interrupted rotation.
 
 use mintmark_identity::entropy::Entropy;
 use mintmark_proto::mintmark::raft::v1::{

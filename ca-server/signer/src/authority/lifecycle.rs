@@ -1,8 +1,8 @@
 //! Creates authorities, and proves that a server can sign with them.
 //!
-//! A new authority's key must be sealed before it is proposed. Everything else that is proposed is publicly verifiable:
-//! the certificate is self-signed or signed by the upstream CA, and a proof is a signature. `rotation` decides when an
-//! authority is due, and `mintmark_state` which transitions are allowed.
+//! A new authority's key must be sealed before it is proposed. All other proposed data is publicly verifiable, since
+//! the certificate is self-signed or signed by the upstream CA, and each proof is a signature. `rotation` determines
+//! when a new authority is due, and `mintmark_state` determines which transitions are allowed.
 
 use std::time::Duration;
 
@@ -24,9 +24,10 @@ use zeroize::Zeroizing;
 use super::upstream::{self, UpstreamAuthority, UpstreamCause, UpstreamError};
 use mintmark_state::new_authority_lifetime;
 
-/// Domain separator of the signature that proves that a server can use a key.
+/// Domain separator for the signature with which a server proves possession of a key.
 const PROOF_CONTEXT: &[u8] = b"mintmark-authority-proof-v1\0";
-/// Length of a `kid`, a truncated key hash: short enough for every token, long enough to be unique.
+/// Length of a `kid`, which is a truncated key hash. It is short enough to include in every token and long enough to be
+/// unique.
 const KID_BYTES: usize = 16;
 
 /// An error creating an authority or proving possession of its key.
@@ -127,7 +128,8 @@ pub(super) fn create_authority(
 
 /// Creates an X.509 authority signed by an upstream CA.
 ///
-/// The record is valid only while the whole chain is, and for no longer than `ttl.ca`, whatever the upstream chose.
+/// The authority's validity is limited to the validity of the whole chain and capped at `ttl.ca`, regardless of the
+/// lifetime chosen by the upstream CA.
 ///
 /// # Errors
 /// If the upstream fails to sign, or returns a certificate that relying parties would reject.
@@ -152,7 +154,7 @@ pub(super) async fn create_intermediate_authority(
             problem,
         ));
     }
-    // The upstream's clock may be slightly ahead, and the state refuses an authority from the future.
+    // The upstream's clock may be slightly ahead, and the state machine rejects an authority that is not yet valid.
     tokio::time::sleep(validity.not_before.since(host.clock.now())).await;
     let id = chain.certificate.id().to_owned();
     let authority = Authority {

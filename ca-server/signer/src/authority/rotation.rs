@@ -1,11 +1,12 @@
 //! The job that automatically prepares, proves, publishes, activates and retires authorities.
 //!
-//! The next steps are a function of state and time (`mintmark_queries::rotation`) and are recomputed on every run, so any server can
-//! resume an interrupted rotation. The leader acts first. A follower takes over an overdue step, because the leader may
-//! be sealed; the state rejects a step that was already taken. A cold start needs no operator.
+//! The next steps are a function of the state and the time (`mintmark_queries::rotation`) and are recomputed on every
+//! run, so any server can resume an interrupted rotation. Steps are normally performed by the leader. Because the
+//! leader may be sealed, a follower takes over any step that is overdue, and the state machine rejects duplicate steps.
+//! A cold start does not require operator intervention.
 //!
 //! An X.509 authority that involves an upstream CA is prepared by `upstream::watch` instead, so that a slow upstream
-//! delays no other step.
+//! does not delay other steps.
 //!
 //! The same job performs operator-requested replacements, and replaces the vault's data key and the trust-domain key.
 //! The schedule is in `mintmark_identity::rotation`, and the state tracks pending acknowledgements.
@@ -147,7 +148,7 @@ impl AuthorityRotation {
     /// Prepares an authority outside the rotation schedule, and returns its ID.
     ///
     /// # Errors
-    /// If the vault is sealed, or the state rejects the command.
+    /// If the vault is sealed, or the state machine rejects the command.
     pub async fn prepare_authority(
         &self,
         kind: AuthorityKind,
@@ -206,8 +207,8 @@ impl StepAttempt {
         }
     }
 
-    /// Returns true once the backoff has elapsed. A rejected command is applied too and wakes the job immediately, so
-    /// each step needs its own delay.
+    /// Returns true once the backoff has elapsed. Each step needs its own delay, because even a rejected command is
+    /// applied and immediately wakes the job.
     fn may_try(&self) -> bool {
         self.not_before.is_none_or(|at| Instant::now() >= at)
     }
@@ -380,7 +381,8 @@ impl RotationJob {
         let abandoned = pending.as_ref().filter(is_foreign);
         let made = match &self.upstream {
             UpstreamSetting::Authority(upstream) if is_x509 => {
-                // The state would refuse it, but only after the upstream has issued a real certificate.
+                // Fail early. The state machine would also reject this, but only after the upstream had issued a real
+                // certificate.
                 if let (Some(pending), None) = (&pending, abandoned) {
                     let detail = format!("authority {} is already prepared", pending.id);
                     return Err(RotationError::Refused(detail));
@@ -397,14 +399,15 @@ impl RotationJob {
             }
             _ => create_authority(&spec, self.host.entropy.as_ref())?,
         };
-        // Only now: if the new upstream is down, the cluster keeps the successor that it has.
+        // Retire the pending successor only after the new authority has been signed, so that the cluster keeps it if
+        // the new upstream is down.
         if let Some(abandoned) = abandoned {
             let authority_id = abandoned.id.clone();
             let body = command::Body::RetireAuthority(RetireAuthority { authority_id });
             self.propose(body, self.actor()).await?;
         }
         let id = made.authority.id.clone();
-        // An upstream may have taken a while, so the data key is read again.
+        // Reread the data key, since the upstream call may have taken a while.
         let name = authority_record_name(&made.authority);
         let key = self.keyring.seal(RecordKind::Authority, &name, &made.key)?;
         let (authority, key) = (Some(made.authority), Some(key));
@@ -426,7 +429,8 @@ impl RotationJob {
         })
     }
 
-    /// Returns true if the step prepares an X.509 authority under an upstream CA, or after one.
+    /// Returns true if the step prepares an X.509 authority that will be signed by an upstream CA, or whose predecessor
+    /// was.
     pub fn involves_upstream(&self, step: &RotationStep) -> bool {
         matches!(step, RotationStep::Prepare { kind, .. } if *kind == AuthorityKind::X509)
             && (matches!(self.upstream, UpstreamSetting::Authority(_)) || self.has_upstream_chain())

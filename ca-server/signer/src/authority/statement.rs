@@ -1,8 +1,8 @@
-//! Signs trust statements: the bundle, signed with the trust-domain key that joining nodes pin.
+//! Signs trust statements. A trust statement is the bundle signed with the trust-domain key, which joining nodes pin.
 //!
 //! A statement contains the state that this server has applied, the time, and the caller's nonce. Requests without a
-//! nonce share one statement, because a change of the bundle makes every agent request it at once.
-//! `mintmark_identity::statement` defines the signature.
+//! nonce share a cached statement, because all agents request a statement at once when the bundle changes. The
+//! signature format is defined in `mintmark_identity::statement`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -40,7 +40,7 @@ impl StatementSigner {
         }
     }
 
-    /// Signs a statement. Without a nonce, returns the previous one if only its time would differ.
+    /// Signs a statement. If no nonce is given and only the timestamp would change, returns the previous statement.
     ///
     /// # Errors
     /// If there is no cluster yet, or this server is sealed.

@@ -1,8 +1,8 @@
 //! Generates the next trust-domain key.
 //!
-//! The key is sealed under a data key that no removed server ever had. It comes with a certificate for each server's
-//! current key, so that no server has to request one. `mintmark_state::State::key_change` determines when the key is
-//! due and how servers switch to it.
+//! The key is sealed under a data key that was never known to any removed server. It is distributed with a certificate
+//! for each server's current key, so servers do not need to request new certificates.
+//! `mintmark_state::State::key_change` determines when a new key is due and how servers switch to it.
 
 use crate::vault::keyring::{Keyring, KeyringError};
 use crate::vault::trust_domain_key::{

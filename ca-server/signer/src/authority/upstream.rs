@@ -46,7 +46,7 @@ pub use self::pinned::Pinned;
 pub use self::request::SigningRequest;
 pub use self::watch::UpstreamStatus;
 
-/// TTL of the throwaway authority that tests a local upstream.
+/// TTL of the throwaway authority used to test a local upstream.
 const TRIAL_AUTHORITY_TTL: Duration = Duration::from_hours(1);
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// How far an upstream's clock may be ahead of this server's.
@@ -57,7 +57,7 @@ const UPSTREAM_CLOCK_AHEAD_MAX: Duration = Duration::from_secs(60);
 pub struct SignedIntermediate {
     /// The DER certificate of the cluster's authority.
     pub certificate: Vec<u8>,
-    /// Certificates that lead to a pinned root, in any order. The root and `certificate` may be among them.
+    /// Certificates that chain to a pinned root, in any order. May include the root and `certificate`.
     pub issuer_chain: Vec<Vec<u8>>,
 }
 
@@ -83,7 +83,7 @@ pub trait UpstreamAuthority: Send + Sync + Debug {
         UPSTREAM_TIMEOUT
     }
 
-    /// Returns true if the key is on this server, so that a signature costs nothing and leaves no record elsewhere.
+    /// Returns true if the key is stored on this server, in which case signing is cheap and leaves no external record.
     fn is_local(&self) -> bool {
         false
     }
@@ -95,7 +95,7 @@ pub enum UpstreamSetting {
     /// The configuration does not mention an upstream CA.
     #[default]
     Unset,
-    /// The cluster had an upstream CA and no longer uses it.
+    /// The cluster previously used an upstream CA, but it has been disabled.
     Disabled,
     /// An operator imports each certificate.
     Offline(OfflineRoots),
@@ -104,7 +104,7 @@ pub enum UpstreamSetting {
 }
 
 impl UpstreamSetting {
-    /// Returns true if this server would create its authorities under another issuer than that of `authority`.
+    /// Returns true if this server is configured with a different issuer from the one that signed `authority`.
     pub(super) fn would_replace(&self, authority: &Authority) -> bool {
         let chain = &authority.upstream_chain;
         match self {
@@ -125,7 +125,7 @@ pub(super) struct ValidChain {
     pub validity: Validity,
 }
 
-/// Runs a call to `upstream`, and fails it after the upstream's timeout.
+/// Runs a call to `upstream`, and returns an error if it exceeds the upstream's timeout.
 async fn with_timeout<T>(
     upstream: &dyn UpstreamAuthority,
     call: impl Future<Output = Result<T, UpstreamError>>,
@@ -166,7 +166,8 @@ pub(super) async fn certify_new_key(
     Ok((key, chain))
 }
 
-/// Tests an upstream. A local one signs an authority whose key is discarded; a remote one signs nothing.
+/// Tests an upstream. A local upstream signs a throwaway authority whose key is discarded. A remote upstream is checked
+/// without signing anything.
 ///
 /// # Errors
 /// If the upstream could not sign the next authority.
@@ -207,7 +208,7 @@ fn request_offline_key(
     })
 }
 
-/// Validates an imported certificate, given the serialized key that was requested for it.
+/// Validates an imported certificate against the serialized key for which it was requested.
 fn validate_import(
     signed: &SignedIntermediate,
     pinned: &Pinned,
@@ -220,7 +221,7 @@ fn validate_import(
     validate(signed, pinned, trust_domain, &key, &*host.entropy, now)
 }
 
-/// Finds the path from `signed` to a pinned root under which SVIDs verify.
+/// Finds a certification path from `signed` to a pinned root that SVIDs can be verified against.
 fn validate(
     signed: &SignedIntermediate,
     pinned: &Pinned,
@@ -266,8 +267,8 @@ fn validate(
     Err(problem)
 }
 
-/// Rejects certificates that would make go-spiffe discard a workload's whole update. An issuer on disk was accepted by
-/// earlier releases, so `doctor` only warns about it.
+/// Rejects certificates that would cause go-spiffe to discard a workload's entire update. For an on-disk issuer, which
+/// earlier releases accepted, `doctor` only reports a warning.
 fn check_portable(
     pinned: &Pinned,
     certificate: &CaCertificate,
@@ -284,9 +285,10 @@ fn check_portable(
 
 /// Checks that an SVID issued under `authority` verifies against the root alone, and returns the chain's validity.
 ///
-/// Path length, name constraints and extended key usages apply only to a complete path, so this signs a trial leaf. It
-/// is the only leaf without a `Committed`, and cannot have one: the authority is not in the state yet. The leaf is
-/// unusable, because it and its private key are both dropped in this function.
+/// Path length, name constraints and extended key usages can be checked only on a complete path, so this function signs
+/// a test leaf certificate. It is the only leaf that is signed without a `Committed`, which cannot exist because the
+/// authority is not yet in the state. The leaf can never be used, because both it and its private key are dropped
+/// before the function returns.
 fn verify_trial_leaf(
     authority: &CaCertificate,
     issuers: &[Vec<u8>],
@@ -322,7 +324,8 @@ fn verify_trial_leaf(
         .into_iter()
         .chain(intermediates.iter().map(Vec::as_slice));
     let chain: Vec<_> = chain.map(CertificateDer::from).collect();
-    // An SVID is presented in both roles, and an extended key usage may allow only one.
+    // An SVID is used as both a client and a server certificate, and an extended key usage may allow only one of the
+    // two.
     let verify = |usage| {
         let verified = verify_x509_svid(&chain, &bundles, now.max(not_before), usage);
         verified.map_err(|error| format!("SVIDs under it would be rejected: {}", text(&error)))

@@ -1,8 +1,8 @@
 //! Commits intents to the replicated log in batches.
 //!
-//! A `Committed` is created only here, after this server has applied the command that accepted the intent. It is not
-//! `Clone` and is never stored. Intents wait to share a command only while an earlier command is being committed.
-//! `mintmark_state` decides whether an intent is accepted, and `release` signs.
+//! A `Committed` is created only in this module, after this server has applied the command that accepted the intent. It
+//! is not `Clone` and is never stored. Intents are only held back for batching while an earlier command is being
+//! committed. `mintmark_state` decides whether an intent is accepted, and `release` signs the SVID.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,24 +28,28 @@ use tokio::time::Instant;
 use super::prepared::PreparedSvid;
 use mintmark_state::{FORMAT_FIRST, ISSUANCE_CLOCK_SKEW_MAX, State, intent_format};
 
-/// Most intents in one command: a command is one log record, and 256 are about 80 KiB.
+/// Maximum number of intents per command. Each command is a single log record, and 256 intents take about 80 KiB.
 pub const BATCH_INTENTS_MAX: usize = 256;
-/// Commands per commit latency under load. Over a WAN, an intent waits this fraction of the latency for others.
+/// Number of commands proposed within one commit latency under load. Over a WAN, an intent waits to be batched for up
+/// to the latency divided by this value.
 const PIPELINE_DEPTH: u32 = 16;
-/// Shortest time between two commands that are not full, unless the first is committed sooner.
+/// Minimum interval between two partially filled commands, unless the first command is committed sooner.
 const COMMAND_SPACING_MIN: Duration = Duration::from_millis(2);
-/// Longest wait for room in the pipeline. `apply()` denies an intent that is 4 to 5 s old when the leader stamps it.
+/// Maximum time to wait for pipeline capacity. `apply()` denies an intent that is 4 to 5 s old when the leader
+/// timestamps it.
 const INTENT_WAIT_MAX: Duration = Duration::from_secs(2);
-/// If the leader sheds an intent that this server's clock finds valid by this margin, the two clocks differ.
+/// If the leader sheds an intent that is still valid by this margin according to the local clock, the two clocks are
+/// assumed to be skewed.
 const CLOCK_FAULT_MARGIN: Duration = Duration::from_secs(2);
-/// How often the worker yields before it builds a command, so that a connection can read a request and the request
-/// can be prepared. On a busy server fewer commands carry the same intents; on an idle one this takes microseconds.
+/// Number of times that the worker yields before building a command, so that pending requests can be read and prepared.
+/// This produces larger batches on a busy server, and takes only microseconds on an idle server.
 const YIELDS_BEFORE_BATCH: usize = 3;
-/// Intents being committed at once: 13,000 a second at a commit latency of 300 ms.
+/// Maximum number of intents in flight. This allows 13,000 intents per second at a commit latency of 300 ms.
 const IN_FLIGHT_INTENTS_MAX: usize = 4096;
-/// Commands being committed at once. Only callers that cannot share a command reach this.
+/// Maximum number of commands in flight. The limit is only reached by callers whose intents cannot be batched together.
 const IN_FLIGHT_COMMANDS_MAX: usize = 128;
-/// Requests that may wait to be put into a command. More than admission lets through, so operators find room.
+/// Maximum number of requests waiting to be batched. This exceeds the admission control limit, so that there is always
+/// room for operator requests.
 const QUEUE_MAX: usize = 4096;
 
 /// The request was shed. Nothing was issued or logged.
@@ -55,7 +59,7 @@ pub struct Overloaded {
     pub retry_after: Duration,
 }
 
-/// The server's admission control, which knows how long an overloaded caller should back off.
+/// The server's admission control, which determines how long callers should back off under overload.
 pub trait LoadShedder: std::fmt::Debug + Send + Sync {
     /// Records that `count` SVIDs were shed, and returns the error for their caller.
     fn shed(&self, count: usize) -> Overloaded;
@@ -120,7 +124,7 @@ pub enum CommitError {
     /// The command was not accepted by the log, or its outcome is unknown.
     #[error("the cluster did not accept the request")]
     Propose(#[source] ProposeError),
-    /// The queue is full, or the intent has waited too long. It was not logged.
+    /// The queue is full, or the intent timed out while waiting. The intent was not written to the log.
     #[error(transparent)]
     Overloaded(Overloaded),
     /// The server is shutting down.
@@ -141,7 +145,7 @@ struct IntentGroup {
     actor: Option<Actor>,
     intents: Vec<Intent>,
     queued_at: Instant,
-    /// Released when the group is proposed, so that a full pipeline stops admission.
+    /// Released when the group is proposed, so that a full pipeline applies backpressure to admission control.
     slot: Option<WorkSlot>,
     reply: oneshot::Sender<Result<IntentGroupResult, CommitError>>,
 }
@@ -208,8 +212,8 @@ impl IntentBatcher {
         }
     }
 
-    /// Commits the prepared SVIDs, in order. `actor` is set when the audit events must name an actor other than
-    /// this server and the requesting agent.
+    /// Commits the prepared SVIDs, in order. `actor` is set if the audit events must record an actor other than this
+    /// server or the requesting agent.
     pub async fn commit<P: PreparedSvid>(
         &self,
         actor: Option<Actor>,
@@ -227,7 +231,8 @@ impl IntentBatcher {
             },
             Err(error) => CommitError::Propose(error),
         };
-        // A premature intent must not share a command with others, because the whole command would be refused.
+        // Leave out intents that require a newer cluster format, because they would cause the whole command to be
+        // rejected.
         let format = self.consensus.read(State::format_version);
         let is_allowed = |one: &P| format_of(one) <= format;
         let verdicts: Vec<bool> = prepared.iter().map(is_allowed).collect();
@@ -331,7 +336,7 @@ struct BatchWorker {
 struct Pipeline {
     /// Each ends with its key in `commands`.
     running: FuturesUnordered<BoxFuture<'static, u64>>,
-    /// When each was proposed, and its number of intents; oldest first.
+    /// The proposal time and intent count of each in-flight command, oldest first.
     commands: BTreeMap<u64, (Instant, usize)>,
     next_key: u64,
 }
@@ -342,8 +347,9 @@ impl Pipeline {
         self.commands.len() < IN_FLIGHT_COMMANDS_MAX && intents < IN_FLIGHT_INTENTS_MAX
     }
 
-    /// When a command that is not full is due; `None` if at once. Each command costs a sync on every server, so intents
-    /// gather while one is being committed. Under load the commands in flight span one commit latency.
+    /// Returns when to propose a partially filled command, or `None` to propose it immediately. Each command requires a
+    /// sync on every server, so intents are batched while a command is being committed. Under load, the in-flight
+    /// commands span one commit latency.
     fn next_due(&self) -> Option<Instant> {
         let (_, (oldest, _)) = self.commands.first_key_value()?;
         let (_, (newest, _)) = self.commands.last_key_value()?;
@@ -383,7 +389,7 @@ impl BatchWorker {
             if wake_at.is_none() && !self.pending.is_empty() {
                 continue;
             }
-            // A full batch takes nothing more in, so that the queue is bounded.
+            // Stop receiving while the batch is full, so that the queue stays bounded.
             let has_room = self.pending_intents() < BATCH_INTENTS_MAX;
             tokio::select! {
                 biased;
@@ -401,7 +407,7 @@ impl BatchWorker {
                 () = sleep_until(wake_at) => self.drop_stale(),
             }
         }
-        // Proposed commands may still be applied, and their callers wait for the results.
+        // Commands that were already proposed may still be applied, and their callers are waiting for the results.
         while self.pipeline.running.next().await.is_some() {}
     }
 
@@ -409,7 +415,7 @@ impl BatchWorker {
         self.pending.iter().map(|job| job.intents.len()).sum()
     }
 
-    /// Drains the queue, so that a burst becomes one command.
+    /// Drains the queue, so that a burst of requests is batched into a single command.
     fn take_waiting(&mut self) {
         let mut intents = self.pending_intents();
         while intents < BATCH_INTENTS_MAX {
@@ -419,7 +425,7 @@ impl BatchWorker {
         }
     }
 
-    /// Drops the intents of callers that have gone, and sheds those that have waited too long.
+    /// Drops intents whose callers have disconnected, and sheds intents that have waited too long.
     fn drop_stale(&mut self) {
         let now = Instant::now();
         for job in std::mem::take(&mut self.pending) {
@@ -460,7 +466,7 @@ impl BatchWorker {
 }
 
 impl IntentGroup {
-    /// Whether a leader whose clock shows about `now` would find the intents young enough.
+    /// Returns true if the intents are recent enough to be accepted by a leader whose clock reads approximately `now`.
     fn is_fresh(&self, now: Timestamp) -> bool {
         let latest = now.saturating_add(CLOCK_FAULT_MARGIN);
         let earliest = latest.saturating_sub(SVID_BACKDATE.saturating_add(ISSUANCE_CLOCK_SKEW_MAX));
@@ -483,7 +489,7 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-/// Takes the oldest job, and the others with the same actor that fit into its command.
+/// Takes the oldest job, plus any other jobs with the same actor that fit in the same command.
 fn next_batch(pending: &mut VecDeque<IntentGroup>) -> Vec<IntentGroup> {
     let mut batch: Vec<IntentGroup> = Vec::new();
     let mut intents = 0_usize;
@@ -500,7 +506,7 @@ fn next_batch(pending: &mut VecDeque<IntentGroup>) -> Vec<IntentGroup> {
     batch
 }
 
-/// Gives each job its part of the result. A caller that has gone is not an error.
+/// Sends each job its part of the result. It is not an error if a caller has disconnected.
 fn distribute(
     batch: Vec<IntentGroup>,
     sent: usize,
@@ -510,8 +516,9 @@ fn distribute(
 ) {
     let result = match result {
         Ok(result) => check(result, sent),
-        // Waiting would not help, so the error must send agents to another server. The leader's queue is not the cause:
-        // it holds far more commands than all servers have in flight.
+        // Backing off would not help, so return an error that makes agents fail over to another server. The leader's
+        // queue cannot be the cause, because its capacity far exceeds the number of commands that all servers can have
+        // in flight.
         Err(ProposeError::Overloaded) if batch.iter().all(|job| job.is_fresh(now)) => {
             Err(CommitError::Refused {
                 kind: Refusal::Clock,

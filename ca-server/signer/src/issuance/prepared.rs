@@ -1,7 +1,7 @@
 //! SVIDs that are fully encoded, but not yet committed or signed.
 //!
-//! The subject comes from replicated state, and the key from a verified proof of possession. The intent holds the hash
-//! of exactly the bytes to be signed. This module cannot sign.
+//! The subject comes from the replicated state, and the key comes from a verified proof of possession. The intent
+//! contains the hash of the exact bytes to be signed. This module cannot sign.
 
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ impl PreparedX509 {
     /// Builds the certificate for `resolved` and the key in `csr`.
     ///
     /// # Errors
-    /// Fails if it violates the certificate profile, or the authority expires too soon for a pod.
+    /// Fails if the certificate would violate the profile, or if the authority expires too soon for a pod certificate.
     pub(super) fn build(
         resolved: &ResolvedSubject,
         csr: &VerifiedCsr,
@@ -69,9 +69,10 @@ impl PreparedX509 {
         authority: &CaCertificate,
         serial: Serial,
     ) -> Result<Self, IssueError> {
-        // With a slightly slow clock, the validity could start before that of an authority that was just created.
+        // If this server's clock is slightly behind, the SVID could otherwise become valid before a newly created
+        // authority does.
         let validity = resolved.validity.intersection(authority.validity());
-        // Otherwise it would be logged and signed at every retry, and Kubernetes would refuse it each time.
+        // Without this check, every retry would log and sign a certificate that Kubernetes then rejects.
         let is_for_pod = matches!(&resolved.subject, intent::Subject::Pod(pod) if !pod.for_proxy);
         if is_for_pod && validity.lifetime() < POD_SVID_TTL_MIN {
             return Err(IssueError::PodAuthorityEndsSoon {

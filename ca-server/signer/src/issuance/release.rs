@@ -2,13 +2,13 @@
 //!
 //! Before signing, the server checks that:
 //!
-//! - the subject has not been denied, nor the authority tainted, since the commit;
+//! - the subject has not been denied and the authority has not been tainted since the commit;
 //! - it had contact with a quorum within `QUORUM_CONTACT_AGE_MAX`;
 //! - the intent was accepted within `ACCEPTED_INTENT_AGE_MAX`;
 //! - its clock is close to the voters'.
 //!
-//! After signing, it verifies the SVID as a relying party would and compares it with the intent. An SVID that fails is
-//! not released.
+//! After signing, it verifies the SVID in the same way as a relying party and compares it with the intent. An SVID that
+//! fails this check is not released.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum time between accepting an intent and signing it.
 const ACCEPTED_INTENT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// The reason that a committed SVID was not released. Its audit event remains.
+/// The reason why a committed SVID was not released. The SVID's audit event remains in the log.
 #[derive(Debug, Clone, Error)]
 pub enum ReleaseError {
     #[error("no response from a quorum for {}", .0.map_or_else(|| "long".to_owned(), |age| format!("{} ms", age.as_millis())))]
@@ -220,7 +220,7 @@ pub(super) fn sign_x509(
     let leaf = committed.leaf();
     let prepared = committed.into_prepared();
     let wrong = |what: &str| ReleaseError::SelfCheck(what.to_owned());
-    // Signing reads the certificate back, and compares it with this hash.
+    // The signing step parses the resulting certificate and compares it with this hash.
     if prepared.tbs.svid_hash().as_slice() != prepared.intent.svid_hash {
         return Err(wrong("its hash does not match the committed hash"));
     }

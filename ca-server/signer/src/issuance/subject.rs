@@ -1,9 +1,9 @@
 //! Resolves an SVID's subject from replicated state, never from the request. `apply()` decides whether the subject may
 //! have an SVID.
 //!
-//! A request refers to an entry, agent or server by its key in the state. The SPIFFE ID, TTL and DNS names are read
-//! there at one revision, which the intent records. Only an administrator's mint supplies its own SPIFFE ID, and its
-//! intent is marked accordingly.
+//! A request refers to an entry, agent or server by its key in the state. The SPIFFE ID, TTL and DNS names are all read
+//! from the state at a single revision, which is recorded in the intent. The only exception is an SVID minted by an
+//! administrator, where the request supplies the SPIFFE ID and the intent is marked accordingly.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ pub enum SvidSubject {
     /// An operator who is signed in.
     Operator {
         id: OperatorId,
-        /// Expiry of the presented credential. Other sessions with the same ID may last longer.
+        /// Expiry of the presented credential. Other sessions with the same ID may expire later.
         session_expires_at: Timestamp,
     },
     /// The holder of a third-party token that was just exchanged.
@@ -58,7 +58,7 @@ pub enum SvidSubject {
         /// SHA-256 of the exchanged token.
         token_sha256: [u8; 32],
     },
-    /// A pod as Kubernetes reports it, requested by its kubelet.
+    /// A pod, as reported by Kubernetes, whose SVID is requested by its kubelet.
     Pod {
         pod: ScheduledPod,
         /// The maximum TTL that the pod accepts.
@@ -74,7 +74,7 @@ pub enum SvidSubject {
     },
 }
 
-/// A pod as Kubernetes reports it, whose SVID a mesh proxy requests.
+/// A pod, as reported by Kubernetes, whose SVID is requested by a mesh proxy.
 #[derive(Debug, Clone)]
 pub struct ProxiedPod {
     pub pod: ScheduledPod,
@@ -85,7 +85,8 @@ pub struct ProxiedPod {
 }
 
 impl ProxiedPod {
-    /// Returns the pod's entry for this identity. If several match, it is the one that an agent would list first.
+    /// Returns the pod's entry for this identity. If several entries match, returns the entry that an agent would list
+    /// first.
     #[must_use]
     pub fn entry<'a>(&self, state: &'a State, now: Timestamp) -> Option<&'a RegistrationEntry> {
         let entries = state.entries_for_pod(&self.pod, now);
@@ -113,7 +114,7 @@ pub(super) struct ResolvedSubject {
     pub subject: intent::Subject,
     /// The requesting agent, for entry subjects.
     pub requesting_agent: String,
-    /// The person for whom the subject acts, who is the subject of the token.
+    /// The user on whose behalf the workload acts. This user becomes the token's subject.
     pub on_behalf_of: Option<SpiffeId>,
     /// Whether a token carries a `jti`.
     pub include_jti: bool,
@@ -249,14 +250,15 @@ impl ResolvedSubject {
         ))
     }
 
-    /// Resolves an entry that no agent serves. Its tokens are never cached for reuse, so each gets a `jti`.
+    /// Resolves an entry that is not served by an agent. Its tokens are never cached for reuse, so each token has a
+    /// `jti`.
     fn without_agent(
         entry: &RegistrationEntry,
         subject: intent::Subject,
         validity: Validity,
         now: Timestamp,
     ) -> Self {
-        // `apply()` rejects an expired entry, which records an audit event.
+        // An expired entry is left for `apply()` to reject, so that an audit event is recorded.
         let end = entry.expires_at.filter(|end| now < *end);
         let validity = end.map_or(validity, |end| validity.capped_at(end.floor_to_second()));
         Self {
@@ -321,11 +323,11 @@ impl ResolvedSubject {
         }
     }
 
-    /// Turns the subject into that of a delegated token. These are never cached, so each gets a `jti`.
+    /// Converts the subject for use in a delegated token. Delegated tokens are never cached, so each token has a `jti`.
     fn acting_for(self, person: &SpiffeId, state: &State, now: Timestamp) -> Self {
         let latest = now.saturating_add(DELEGATED_TOKEN_TTL_MAX);
         let operator = person.operator().and_then(|id| state.operator(&id));
-        // `apply()` rejects delegation for a person who is not signed in, which records an audit event.
+        // If the user is not signed in, `apply()` rejects the delegation and records an audit event.
         let session = operator.map(|operator| operator.session_until);
         let end = session.filter(|end| now < *end).unwrap_or(latest);
         Self {

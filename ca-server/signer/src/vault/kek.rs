@@ -1,10 +1,11 @@
-//! A server's key-encryption key (KEK) and the file that it seals.
+//! A server's key-encryption key (KEK) and the file sealed with it.
 //!
-//! The KEK is derived in memory and never leaves the process. The file holds the vault key pair sealed under it, the
-//! salt and cost of the derivation, and a check value that distinguishes a wrong KEK from a corrupt file. A missing KEK
-//! is not an error here; it leaves the server sealed (see `crate::Vault`).
+//! The KEK is derived in memory and never leaves the process. The file contains the vault key pair sealed with the KEK,
+//! the key derivation salt and cost parameters, and a check value that distinguishes a wrong KEK from a corrupt file. A
+//! missing KEK is not treated as an error here, but leaves the server sealed (see `crate::Vault`).
 //!
-//! If key services protect the KEK, the same file holds its wrapped copies, so one atomic write changes both.
+//! If the KEK is protected by key services, its wrapped copies are stored in the same file, so that the copies and the
+//! sealed key pair are updated in one atomic write.
 
 mod copies;
 
@@ -31,7 +32,8 @@ use super::wrap::{VaultKeyPair, VaultPublicKey};
 
 /// Version of the sealed file's format.
 const FORMAT: u32 = 1;
-/// The version of a file with wrapped copies. Release 0.3 reports it as newer, and leaves it unchanged.
+/// The format version of a file with wrapped copies. Release 0.3 reports that such a file is from a newer release and
+/// leaves it unchanged.
 const FORMAT_WRAPPED: u32 = 2;
 const FILE_BYTES_MAX: usize = 256 * 1024;
 const SALT_BYTES: usize = 16;
@@ -39,11 +41,11 @@ const KEK_INFO: &[u8] = b"mintmark-kek-v1";
 const CHECK_INFO: &[u8] = b"mintmark-kek-check-v1";
 const RECORD_NAME: &str = "vault-key-pair";
 
-/// Everything that may protect a server's KEK. The sealed file records which of the two is in use.
+/// The local and key service settings for protecting a server's KEK. The sealed file records which method is in use.
 #[derive(Debug, Clone)]
 pub struct KekSettings {
     pub local: KekSource,
-    /// If there are any, a new vault uses them instead of the local source.
+    /// If any key services are configured, a new vault uses them instead of the local source.
     pub services: KekServices,
 }
 
@@ -91,7 +93,7 @@ pub struct PassphraseCost {
 }
 
 impl PassphraseCost {
-    /// 256 MiB, three passes: about a second on the hardware of 2026.
+    /// 256 MiB and three passes, which takes about a second on 2026 hardware.
     pub const DEFAULT: Self = Self {
         memory_kib: 256 * 1024,
         passes: 3,
@@ -110,7 +112,7 @@ impl PassphraseCost {
     }
 }
 
-/// An error loading a KEK or the file that it seals.
+/// An error while loading a KEK or the sealed file.
 #[derive(Debug, Error)]
 pub enum KekError {
     /// The file exists but cannot be read.
@@ -133,7 +135,7 @@ pub enum KekError {
     /// The sealed file is corrupt or has an unknown format.
     #[error("the sealed vault key {} is damaged or of a newer format", path.display())]
     DamagedKeyFile { path: PathBuf },
-    /// The KEK is not the one that sealed the file.
+    /// The file was sealed with a different KEK.
     #[error("the key-encryption key is not the one that sealed {}", path.display())]
     WrongKey { path: PathBuf },
     /// The file was sealed with a key file but a passphrase is configured, or vice versa.
@@ -321,7 +323,7 @@ struct SealedFile {
     migration_at_ms: Option<i64>,
 }
 
-/// Checks the KEK against a server's vault file. Succeeds if either of them is missing.
+/// Checks the KEK against a server's vault file. Succeeds if either the KEK or the file is missing.
 ///
 /// # Errors
 /// [`KekError::WrongKey`] if the KEK does not decrypt the file, or another error if either cannot be used.
@@ -332,8 +334,8 @@ pub fn check_kek(disk: &dyn Disk, vault_file: &Path, source: &KekSource) -> Resu
     }
 }
 
-/// Returns the names of the key services that wrap the KEK in a vault file: an empty list if a local key seals it, and
-/// `None` if it is malformed.
+/// Returns the names of the key services that wrap the KEK in a vault file. Returns an empty list if the file is sealed
+/// with a local key, and `None` if it is malformed.
 #[must_use]
 pub fn parse_wrapping_services(content: &[u8]) -> Option<Vec<String>> {
     let sealed = SealedKeyPair::parse(Path::new(""), content).ok()?;
@@ -350,7 +352,8 @@ pub(crate) struct SealedKeyPair {
     sealed: Vec<u8>,
     /// Empty if a local key seals the pair.
     copies: Vec<KekCopy>,
-    /// When the migration that wrote the copies was requested. The format of a local key has no place for it.
+    /// The request time of the migration that wrote the copies. The file format for local keys does not store this
+    /// field.
     pub migration_at_ms: Option<i64>,
 }
 
@@ -469,7 +472,8 @@ impl SealedKeyPair {
         &self.public
     }
 
-    /// Decrypts the key pair with a local KEK. Returns `None` if that is missing, or key services hold the KEK.
+    /// Decrypts the key pair with a local KEK. Returns `None` if the local KEK is missing or the KEK is protected by
+    /// key services.
     ///
     /// # Errors
     /// [`KekError::WrongKey`] if the KEK is wrong, or [`KekError::DamagedKeyFile`] if the KEK is right but the file is

@@ -1,7 +1,7 @@
 //! Unseals a running server through its key services, checks each copy of the KEK daily, and carries out migrations.
 //!
-//! Each copy has its own schedule, so a slow or failing service delays no other. No failure stops the server, or seals
-//! it again. A migration changes nothing until its one write.
+//! Each copy is checked on its own schedule, so a slow or failing service does not delay the others. Failures never
+//! stop or reseal the server. A migration takes effect in a single write and changes nothing before that.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -22,20 +22,20 @@ use super::keyring::Keyring;
 use super::wrap::VaultKeyPair;
 use super::{Protection, Vault, VaultState};
 
-/// How often a working copy is unwrapped, to find a lost key or permission before a restart does.
+/// How often a healthy copy is unwrapped, so that a lost key or permission is detected before the next restart.
 const CHECK_INTERVAL: Duration = Duration::from_hours(24);
 /// The state changes constantly under load, so it is read at most this often.
 const STATE_READ_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Reads the server's current `kek` settings, or describes why it cannot.
+/// Loads the server's current `kek` settings, or returns an error message.
 type LoadSettings<'a> = &'a (dyn Fn() -> Result<KekSettings, String> + Sync);
 
-/// The handle that can reseal the vault. Only start-up code may hold it, because its caller chooses the new keys.
+/// The handle that can reseal the vault. Only startup code may hold it, because the caller chooses the new keys.
 #[derive(Debug, Clone)]
 pub struct KekKeeper(pub(crate) Arc<Keyring>);
 
 impl KekKeeper {
-    /// Runs until `stop` is cancelled. Each attempt at a migration calls `load_settings`.
+    /// Runs until `stop` is cancelled. `load_settings` is called on each migration attempt.
     pub async fn run(
         self,
         load_settings: impl Fn() -> Result<KekSettings, String> + Sync,
@@ -48,13 +48,13 @@ impl KekKeeper {
                 biased;
                 () = stop.cancelled() => return,
                 () = vault.watch_copies(host, &on_unsealed) => {}
-                // A migration replaces the copies, so their loops start over.
+                // A migration replaces the copies, so restart the loops that check them.
                 () = self.complete_next_migration(&load_settings) => {}
             }
         }
     }
 
-    /// Waits for a migration, and retries it until it succeeds or a later one replaces it.
+    /// Waits for a migration, and retries it until it succeeds or is superseded by a later migration.
     async fn complete_next_migration(&self, load_settings: LoadSettings<'_>) {
         let (vault, host, consensus) = (&self.0.vault, &self.0.host, &self.0.consensus);
         let mut retries = RetrySchedule::default();
@@ -86,7 +86,7 @@ async fn next_migration(consensus: &Consensus, after_ms: i64) -> KekMigration {
                 return pending().await;
             }
         } else if consensus.read_index().await.is_ok()
-            // A server that is catching up must not act on a migration that a later one has reversed.
+            // A server that is catching up must not run a migration that has since been reverted.
             && let Some(migration) = requested()
         {
             return migration;
@@ -96,7 +96,8 @@ async fn next_migration(consensus: &Consensus, after_ms: i64) -> KekMigration {
 }
 
 impl Vault {
-    /// Unwraps each copy: at once unless it was just verified, then daily, and with backoff while it fails. Never ends.
+    /// Periodically unwraps each copy: immediately unless it was just verified, and daily after that. Failures are
+    /// retried with backoff. Never returns.
     async fn watch_copies(&self, host: &Host, on_unsealed: &(dyn Fn() + Sync)) {
         let mut loops = Vec::new();
         for copy in self.kek_health().copies {
@@ -134,7 +135,7 @@ impl Vault {
         }
     }
 
-    /// Attempts a migration once, and records the result. The error selects the delay before the next attempt.
+    /// Attempts a migration once and records the result. The error determines the delay before the next attempt.
     async fn migrate(
         &self,
         host: &Host,
@@ -176,8 +177,8 @@ impl Vault {
         }
     }
 
-    /// Replaces the sealed file. Returns `None` if the requested local key already seals it, as it does whenever a
-    /// server restarts after a migration to that key.
+    /// Replaces the sealed file. Returns `None` if the file is already sealed with the requested local key, which is
+    /// the case whenever a server restarts after migrating to that key.
     async fn reseal(
         &self,
         host: &Host,
@@ -192,7 +193,8 @@ impl Vault {
             sealed.migration_at_ms = Some(migration.requested_at_ms);
             sealed
         } else {
-            // A write that reported a failure may have replaced the file, so both must agree.
+            // A write that reported a failure may still have replaced the file, so check both the file on disk and the
+            // in-memory copy.
             let stored = SealedKeyPair::read(disk, file).ok().flatten();
             let stored = stored.filter(|_| !self.protection().sealed.is_wrapped());
             if stored

@@ -1,8 +1,8 @@
 //! Decrypts and encrypts the vault records of a running server.
 //!
-//! Every record is opened as one [`RecordKind`], which its name must match. The name is authenticated together with
-//! the ciphertext, so a CA key cannot be relabelled as a secret. An authority's key is cached while in use, and dropped
-//! with its authority. A sealed server has no keys.
+//! Every record is opened as a specific [`RecordKind`], and its name must match that kind. The name is authenticated
+//! together with the ciphertext, so a CA key cannot be relabelled as a secret. An authority's key is cached while in
+//! use and is dropped when the authority is removed. A sealed server has no keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +35,7 @@ pub enum KeyringError {
     /// The record belongs to another feature.
     #[error("vault record {name} is of the wrong kind")]
     WrongKind { name: String },
-    /// The state holds no data key wrapped to this server.
+    /// The state does not contain a data key wrapped for this server.
     #[error("this server was not admitted to the vault")]
     NoWrappedDataKey,
     /// Credentials were requested for a server that is not a member.
@@ -76,7 +76,7 @@ pub(crate) enum RecordKind {
 }
 
 impl RecordKind {
-    /// Fails unless `name` is that of a record of this kind. No prefix is a prefix of another.
+    /// Fails unless `name` is a valid name for this kind of record. The prefixes of the different kinds do not overlap.
     fn check(self, name: &str) -> Result<(), KeyringError> {
         let prefix = match self {
             Self::Authority => AUTHORITY_RECORD_PREFIX,
@@ -94,8 +94,8 @@ impl RecordKind {
     }
 }
 
-/// A sealed record and the wrapped data key that opens it. Both are copied out of the state, so that no lock is held
-/// during decryption.
+/// A sealed record and the wrapped data key needed to decrypt it. Both are copied out of the state, so that no lock is
+/// held during decryption.
 #[derive(Debug)]
 pub(crate) struct SealedRecord {
     cluster_id: Vec<u8>,
@@ -144,7 +144,7 @@ impl SealedTrustDomainKey {
     }
 }
 
-/// The keys that are available to this server, and the state that holds them. All handles share one.
+/// The keys available to this server and the state in which they are stored. All handles share a single keyring.
 #[derive(Debug)]
 pub(crate) struct Keyring {
     pub host: Host,
@@ -167,7 +167,7 @@ impl Keyring {
         self.consensus.node_id()
     }
 
-    /// Decrypts a record, provided that it is of this kind.
+    /// Decrypts a record after checking that it is of the given kind.
     pub fn open(
         &self,
         kind: RecordKind,
@@ -249,7 +249,7 @@ impl Keyring {
     }
 }
 
-/// Decrypts the trust-domain key of a state that no server runs yet.
+/// Decrypts the trust-domain key of an offline state.
 pub(crate) fn restored_trust_domain_key(
     state: &State,
     data_keys: &[DataKey],

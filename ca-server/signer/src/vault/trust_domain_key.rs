@@ -1,7 +1,7 @@
-//! The trust-domain key: the only long-lived key, which signs peer certificates, statements and backups.
+//! The trust-domain key, which signs peer certificates, statements and backups. It is the only long-lived key.
 //!
-//! It is a hybrid of P-256 and ML-DSA-65, and both signatures must verify. It is never in the trust bundle and signs no
-//! SVIDs. Servers authenticate each other against its certificate, and joining nodes pin its hash.
+//! The key is a hybrid of P-256 and ML-DSA-65, and both signatures must verify. It never appears in the trust bundle
+//! and does not sign SVIDs. Servers authenticate each other against its certificate, and joining nodes pin its hash.
 
 use mintmark_identity::authority_key::AuthorityKey;
 use mintmark_identity::entropy::Entropy;
@@ -79,7 +79,7 @@ impl TrustDomainKey {
     /// Combines a certificate with its decrypted key.
     ///
     /// # Errors
-    /// If the certificate is malformed, or it or the key is not hybrid.
+    /// Fails if the certificate is malformed, or if either the certificate or the key is not hybrid.
     pub(super) fn new(certificate: &[u8], key: AuthorityKey) -> Result<Self, TrustDomainKeyError> {
         let authority =
             CaCertificate::parse(certificate).map_err(TrustDomainKeyError::Certificate)?;

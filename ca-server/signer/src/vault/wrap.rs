@@ -1,4 +1,4 @@
-//! A server's vault key pair, and the wrapping of data keys to it.
+//! A server's vault key pair, and data key wrapping with that key pair.
 //!
 //! Wrapping is a hybrid of X25519 and ML-KEM-768. HKDF-SHA256 combines both shared secrets, both ciphertexts and the
 //! recipient's public key, so breaking one algorithm is not enough. Wrapping needs only the public key, so admitting a
@@ -36,10 +36,10 @@ pub enum WrapError {
     /// The public vault key has the wrong length or an invalid encoding.
     #[error("the public vault key is malformed")]
     MalformedPublicKey,
-    /// The private vault key has a wrong length or format.
+    /// The private vault key has the wrong length or format.
     #[error("the private vault key is malformed")]
     MalformedPrivateKey,
-    /// The wrapped bytes have a wrong length or an unknown format.
+    /// The wrapped key has the wrong length or an unknown format.
     #[error("the wrapped data key is malformed")]
     MalformedWrappedKey,
     /// One of the two key exchanges failed.
@@ -265,8 +265,8 @@ fn exchange(private: &PrivateKey, public: &[u8]) -> Result<Zeroizing<Vec<u8>>, W
     )
 }
 
-/// HKDF-SHA256 over both shared secrets; the transcript and the recipient go into the
-/// info, so that the derived key commits to every byte that was exchanged.
+/// Derives a key from both shared secrets with HKDF-SHA256. The info parameter contains the transcript and the
+/// recipient, so that the derived key is bound to the entire exchange.
 fn combine(
     x_secret: &[u8],
     kem_secret: &[u8],

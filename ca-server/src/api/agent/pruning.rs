@@ -1,7 +1,7 @@
-//! Evicts the agents of terminated VMs, for each attestor that is configured to.
+//! Evicts the agents of terminated VMs, for each attestor that has pruning enabled.
 //!
-//! Only the leader queries the cloud, and an agent is evicted only on a positive answer about its
-//! instance.
+//! Only the leader queries the cloud provider, and an agent is evicted only if its instance is explicitly reported as
+//! terminated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ use tokio_util::sync::CancellationToken;
 /// Cloud APIs are eventually consistent, and may report a new VM as missing.
 const AGENT_AGE_MIN: Duration = Duration::from_secs(300);
 
-/// How soon a new leader starts. Waiting a whole interval would starve pruning while leaders change often.
+/// Maximum delay before a new leader starts pruning. Waiting for a full interval would starve pruning during frequent
+/// leader changes.
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The agents of each instance, as the attestor named it.
+/// The agents on each instance, keyed by the instance name from the attestor.
 type Candidates = BTreeMap<String, Vec<prune_agents::Agent>>;
 
-/// Runs until `stop` is cancelled. Returns at once if no attestor prunes.
+/// Runs until `stop` is cancelled. Returns immediately if no attestor has pruning enabled.
 pub async fn prune_terminated_agents(
     consensus: Consensus,
     attestors: Attestors,
@@ -73,7 +74,8 @@ fn is_leader(consensus: &Consensus) -> bool {
     consensus.leader() == Some(consensus.node_id())
 }
 
-/// Checks every agent of one attestor. A failed batch does not stop the others, which may be in another account.
+/// Checks every agent of one attestor. If a batch fails, the remaining batches are still checked, since they may belong
+/// to a different account.
 async fn prune(
     consensus: &Consensus,
     attestor: &dyn NodeAttestor,

@@ -17,7 +17,7 @@ use crate::request::error::ApiError;
 
 /// Default TTL of a token, the same as in SPIRE.
 pub(super) const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(600);
-/// Maximum TTL of a token, which is a bearer secret.
+/// Maximum TTL of a join token. The TTL is limited because the token is a bearer secret.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// A join token that has not been stored or returned yet.
@@ -76,7 +76,7 @@ impl NewJoinToken {
 fn alias(wire: &types::Spiffeid, domain: &TrustDomain) -> Result<SpiffeId, ApiError> {
     let id = SpiffeId::try_from(wire);
     let id = id.map_err(|error| ApiError::Convert(error.with_parent_field("agent_id")))?;
-    // With the servers' own ID as its alias, the token would admit servers.
+    // A token whose alias is the servers' ID could be used to join as a server.
     if !id.is_member_of(domain) || !id.has_path() || id.is_reserved() {
         let problem = format!("is {id}, which cannot be the alias of an agent of {domain}");
         return Err(ApiError::invalid("agent_id", problem));

@@ -24,7 +24,8 @@ use super::super::federated_domains::{
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
-/// Attempts to delete a bundle while entries that federate with its trust domain are being created concurrently.
+/// Maximum number of attempts to delete a bundle while entries that federate with its trust domain are being created
+/// concurrently.
 const ATTEMPTS: usize = 3;
 
 /// The result for one bundle of a create, update or set batch.
@@ -33,7 +34,7 @@ pub(super) struct BundleOutcome {
     pub(super) bundle: Option<types::Bundle>,
 }
 
-/// How the bundles of a batch replace the stored ones.
+/// Specifies how the bundles in a batch replace the stored bundles.
 pub(super) struct BundleChange {
     pub(super) condition: Condition,
     /// The fields to change, or `None` for all.

@@ -1,4 +1,4 @@
-//! Adds foreign authorities to the trust bundle: those of a SPIRE server in the same trust domain.
+//! Adds foreign authorities, which belong to a SPIRE server in the same trust domain, to the trust bundle.
 //!
 //! Authorities that are already in the bundle are not proposed again, so the call is idempotent.
 //! `mintmark_state::foreign_authorities` defines what they are trusted for.
@@ -69,7 +69,8 @@ pub(in crate::api) fn append_command(
     if authorities.is_empty() {
         return Ok(None);
     }
-    // Workloads receive these with their own SVIDs, and a strict parser would reject the whole response.
+    // These certificates are delivered to workloads along with their SVIDs, so a non-portable certificate would cause a
+    // strict parser to reject the whole response.
     let certificates = authorities.iter().map(|one| &one.certificate);
     for certificate in certificates.filter(|certificate| !certificate.is_empty()) {
         check_portable_anchor(certificate)

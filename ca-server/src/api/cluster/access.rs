@@ -1,4 +1,4 @@
-//! Reports who can obtain an identity or a secret, from the privilege model that the guards use.
+//! Reports who can obtain an identity or a secret, based on the same privilege model as the request guards.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ impl AccessQuery {
         }
     }
 
-    /// An object outside the caller's scopes is reported like one that does not exist.
+    /// An object outside the caller's scopes is reported as not found.
     pub(super) fn run<'a>(
         &'a self,
         view: &ScopedState<'a>,
@@ -61,7 +61,8 @@ impl AccessQuery {
             }
         };
         let paths = view.paths_to(target, ITEMS_MAX + 1);
-        // For a mistyped ID, an empty list would read as "nobody can obtain it".
+        // Return an error for an unknown ID. If the ID was mistyped, an empty list would wrongly suggest that nobody
+        // can obtain the identity.
         if let Self::Identity(id) = self
             && paths.is_empty()
             && response.privileges.is_empty()
@@ -78,7 +79,7 @@ impl AccessQuery {
             let path = wire::AccessPath {
                 steps: steps.collect(),
             };
-            // Repeating a path would reveal how many hidden origins it has.
+            // Deduplicate paths with hidden origins, because duplicates would reveal how many origins are hidden.
             if !is_hidden || !response.paths.contains(&path) {
                 response.paths.push(path);
             }

@@ -1,5 +1,5 @@
-//! Lists join tokens. The state has only their hashes, and the ID of an agent that used one, which contains the token,
-//! is left out.
+//! Lists join tokens. The state stores only token hashes. The ID of the agent that used a token is omitted, because it
+//! contains the token.
 
 use mintmark_access::{Caller, Permit};
 use mintmark_proto::mintmark::cluster::v1 as wire;
@@ -10,7 +10,7 @@ use crate::api::filter::PageRequest;
 use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
-/// Returns the next page of the unexpired tokens that the caller may see, ordered by hash.
+/// Returns the next page of unexpired tokens that are visible to the caller, ordered by hash.
 pub(super) async fn list(
     guard: &RequestGuard,
     caller: &Caller,

@@ -36,7 +36,8 @@ impl ReplacementRequest {
     }
 }
 
-/// Starts a replacement, or resumes an identical one. Returns true if a new one was started.
+/// Starts a replacement, or resumes an identical replacement that is already in progress. Returns true if a new
+/// replacement was started.
 ///
 /// # Errors
 /// If a different replacement is in progress, or the command fails.
@@ -60,7 +61,8 @@ pub async fn start_replacement(
             control_replacement(guard, proposer, Order::Continue, idempotency_key).await?;
             return Ok(false);
         }
-        // The state rejects a conflicting replacement, and names the running one.
+        // The state machine rejects a conflicting replacement with an error that identifies the replacement in
+        // progress.
         Some((false, _)) | None => {}
     }
     let body = command::Body::ReplaceAuthorities(ReplaceAuthorities {

@@ -34,7 +34,7 @@ impl StatusReader {
         self.status_with_unreachable(&BTreeSet::new())
     }
 
-    /// Like [`Self::status`], with members that have just failed to respond.
+    /// Like [`Self::status`], but takes the set of members that have just failed to respond.
     pub(super) fn status_with_unreachable(&self, unreachable: &BTreeSet<u64>) -> wire::Status {
         let consensus = &self.consensus;
         let healths = consensus.member_health();

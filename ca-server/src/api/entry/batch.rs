@@ -20,8 +20,8 @@ use crate::api::entry::EntryService;
 use crate::api::federated_domains::ok_status;
 use crate::request::error::ApiError;
 
-/// Maximum number of items per request. Except for deletions, this is more than fit into a message. SPIRE's CLI sends
-/// whole files.
+/// Maximum number of items per request. Except for deletions, the message size limit is reached first. SPIRE's CLI
+/// sends a whole file in one request.
 pub(super) const BATCH_ITEMS_MAX: usize = 50_000;
 /// Approximate limit on the size of the items in one command: half of the log's limit.
 const COMMAND_BYTES_MAX: usize = 512 * 1024;
@@ -49,7 +49,7 @@ impl ItemOutcome {
         }
     }
 
-    /// Returns the entry that the state created, updated or already had.
+    /// Returns the entry that was created or updated, or that already existed.
     pub(super) fn entry(&self, mask: Option<&types::EntryMask>) -> Option<types::Entry> {
         let Self::Decided(item) = self else {
             return None;
@@ -174,7 +174,8 @@ impl EntryService {
     }
 }
 
-/// Splits off the valid items. The second vector has `None` at their positions and the error at all others.
+/// Separates the valid items from the errors. The second vector contains `None` for each valid item and the error for
+/// each invalid item.
 pub(super) fn sort<T>(asked: Vec<Result<T, ApiError>>) -> (Vec<T>, Vec<Option<ApiError>>) {
     let mut acceptable = Vec::new();
     let places = asked.into_iter().map(|item| match item {
@@ -208,7 +209,7 @@ pub(super) fn parts<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
     parts
 }
 
-/// Fills the positions of the valid items with their outcomes.
+/// Merges the outcomes of the valid items back into their original positions.
 pub(super) fn merge(
     places: Vec<Option<ApiError>>,
     decided: Vec<ItemOutcome>,

@@ -1,6 +1,6 @@
-//! Dry runs of entry changes, and of the other changes that come with them.
+//! Dry runs of entry changes and any accompanying changes to other objects.
 //!
-//! A change goes through the same validation, policy and `apply()` rules as a real one, but on a copy of the state.
+//! A dry run applies the same validation, policy and `apply()` rules as a real change, but to a copy of the state.
 
 mod other_changes;
 
@@ -35,7 +35,7 @@ use crate::request::{RequestGuard, check_accepted};
 const PARENTS_MAX: usize = 64;
 
 impl EntryService {
-    /// Returns what the batch methods would. `agents_of` finds the agents that would serve an entry.
+    /// Returns the results that the batch methods would return. `agents_of` finds the agents that would serve an entry.
     pub(in crate::api) async fn dry_run(
         &self,
         caller: &Caller,
@@ -131,7 +131,7 @@ fn decode(bytes: &[u8]) -> Result<types::Entry, ApiError> {
 
 struct Rehearsal<'a> {
     guard: &'a RequestGuard,
-    /// Held throughout, so that a caller has one copy of the state at a time.
+    /// Held for the whole dry run, to limit each caller to one copy of the state at a time.
     slot: QuerySlot,
     state: State,
     proposer: Proposer,
@@ -143,7 +143,8 @@ impl<'a> Rehearsal<'a> {
     async fn new(guard: &'a RequestGuard, caller: &Caller, permit: &Permit) -> Self {
         let mut slot = guard.acquire_query_slot(caller).await;
         let state = guard.copy_state(&mut slot).await;
-        // An auditor who reviews a change wants to know whether it is valid, not that auditors cannot make it.
+        // An auditor who is reviewing a change needs to know whether it is valid, so a permission error would not be
+        // useful.
         let is_read_only = permit.view(&state).is_unrestricted()
             && permit
                 .permitted_scopes(&state, Permission::RegisterTemporarily)

@@ -1,8 +1,8 @@
 //! Filters for listing and counting entries. Pagination is in `api::filter`.
 //!
-//! Filters on SPIFFE ID, parent ID or selector use the state's indexes, and a page starts after the last entry of the
-//! previous page, so the cost depends on the matches and not on the total number of entries. Other filters scan in
-//! steps, between which commands can be applied.
+//! Filters on SPIFFE ID, parent ID or selector use the state's indexes, and each page starts after the last entry of
+//! the previous page. Their cost therefore depends on the number of matches rather than the total number of entries.
+//! Other filters scan in steps, so that commands can be applied in between.
 
 use std::collections::BTreeSet;
 

@@ -28,7 +28,7 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 use crate::request::stream_caller::StreamCaller;
 
-/// Maximum number of entries sent in full, and per page. The same as in SPIRE.
+/// Maximum number of entries in a full response or in one page. SPIRE uses the same limit.
 const FULL_ENTRIES_MAX: usize = 500;
 /// Maximum number of revisions per page, at about 60 bytes each.
 const REVISIONS_MAX: usize = 5_000;

@@ -1,7 +1,7 @@
-//! Delegations, with which an operator lets a workload act on their behalf.
+//! Delegations, which allow a workload to act on an operator's behalf.
 //!
-//! The delegating operator is always the caller, never a request field. Operators can list and end only their own
-//! delegations. The rules are in `mintmark_state::delegations`, and `mintmark_agent` issues the tokens.
+//! The delegating operator is always the caller and is never taken from a request field. Operators can list and revoke
+//! only their own delegations. The rules are in `mintmark_state::delegations`, and `mintmark_agent` issues the tokens.
 
 use mintmark_access::Permit;
 use mintmark_identity::spiffe_id::SpiffeId;

@@ -61,7 +61,7 @@ impl wire::offline_ca_server::OfflineCa for LocalAuthorityService {
             };
             newest_x509_authority(state).filter(is_given).cloned()
         };
-        // The client repeats its request after an approval has carried it out.
+        // The client retries its request after approval, by which time the import has already been applied.
         if self.guard.consensus.read(imported).is_none() {
             let certificates = asked.certificates.clone();
             let body = (self.rotation).draft_import(certificates, asked.allow_exposed_key);

@@ -1,11 +1,11 @@
 //! Resolves the reuse of an epoch number.
 //!
-//! A restore starts the epoch after the one in the backup. A second restore from the same backup therefore reuses a
-//! number that agents already know with a different history, and they reject its updates. The cluster resolves this by
-//! advancing to the next epoch.
+//! A restore starts the epoch that follows the backup's epoch. A second restore from the same backup therefore reuses
+//! an epoch number that agents have already seen with a different history, and the agents reject its updates. The
+//! cluster resolves this by advancing to the next epoch.
 //!
-//! This only happens after a restore, and only for a statement about a different log that is signed by this cluster's
-//! trust-domain key.
+//! The epoch is only advanced after a restore, and only in response to a statement that describes a different log and
+//! is signed by this cluster's trust-domain key.
 
 use mintmark_access::proposer::Proposer;
 use mintmark_proto::mintmark::agent::v1 as wire;

@@ -1,7 +1,7 @@
 //! gRPC framing for the push stream, without buffers that outlive a message.
 //!
-//! tonic allocates 8 KiB per direction and stream, and keeps the memory of the largest message for as long as the
-//! stream is open. Every agent has a stream, and its first update contains all of its entries.
+//! tonic allocates 8 KiB per stream in each direction, and retains a buffer the size of the largest message for as long
+//! as the stream is open. Every agent has a stream, and the first update contains all of the agent's entries.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -25,16 +25,17 @@ use tonic::{Request, Status, Streaming};
 use super::MintmarkAgentService;
 use super::stream::ServerStream;
 
-/// The largest message from an agent. Real ones have a few hundred bytes, and the stream retains the buffer.
+/// Maximum size of a message from an agent. The limit is low because the stream retains the buffer, and typical
+/// messages are only a few hundred bytes.
 const AGENT_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// Room for an agent's first message.
 const READ_BUFFER_BYTES: usize = 256;
 /// A compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
-/// Larger messages are sent in slices, because the listener limits the unsent bytes of a connection.
+/// Larger messages are sent in slices, because the listener limits the number of unsent bytes per connection.
 const SLICE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Adds the route of `Sync`, which takes precedence over the generated one.
+/// Adds a route for `Sync` that takes precedence over the generated route.
 pub fn with_push_stream(router: Router, service: MintmarkAgentService) -> Router {
     let service = Arc::new(service);
     let handler = move |request: http::Request<Body>| respond(Arc::clone(&service), request);
@@ -101,7 +102,7 @@ impl ResponseBody {
         if self.unsent.is_empty() {
             self.unsent = Bytes::new();
         }
-        // Copied, so that a slice that is never read does not keep the whole message in memory.
+        // Copy the slice, so that an unread slice does not keep the whole message in memory.
         Frame::data(Bytes::copy_from_slice(&slice))
     }
 }

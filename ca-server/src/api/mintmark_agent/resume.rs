@@ -1,8 +1,8 @@
 //! Lets an agent with an expired SVID resume by proving possession of its last accepted key.
 //!
-//! A nonce is valid once, for one agent, on the TLS session that requested it, within `NONCE_LIFE`. The proof signs the
-//! nonce, session and CSR together, so no part can be replayed elsewhere. `apply()` decides whether the key is the last
-//! accepted one.
+//! A nonce is single-use, is bound to one agent and to the TLS session that requested it, and expires after
+//! `NONCE_LIFE`. The proof is a signature over the nonce, session and CSR together, so none of them can be replayed
+//! elsewhere. `apply()` checks that the key is the agent's last accepted key.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -106,7 +106,7 @@ impl MintmarkAgentService {
     /// Parses an agent's SPIFFE ID.
     ///
     /// # Errors
-    /// Fails if it is not an agent ID in our trust domain.
+    /// Fails if `text` is not an agent ID in our trust domain.
     pub(super) fn parse_agent_id(&self, text: &str) -> Result<SpiffeId, ApiError> {
         let id = SpiffeId::parse(text).map_err(|error| ApiError::invalid("agent_id", error))?;
         self.guard.check_agent_in_trust_domain("agent_id", id)

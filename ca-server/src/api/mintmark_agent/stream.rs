@@ -1,8 +1,8 @@
 //! One agent's push stream.
 //!
-//! The agent is authorized again before every message, including the first (`StreamCaller`). The stream ends when the
-//! connection's SVID is superseded, so that the agent reconnects with the new one. A ban or eviction is the last
-//! message, and is sent only after a read index confirms it.
+//! The agent is reauthorized before every message, including the first (`StreamCaller`). The stream closes when the
+//! connection's SVID is superseded, so that the agent reconnects with the new SVID. A ban or eviction is sent as the
+//! final message, and only after it has been confirmed with a read index.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use crate::request::stream_caller::StreamCaller;
 pub type ServerStream =
     std::pin::Pin<Box<dyn Stream<Item = Result<wire::ServerMessage, Status>> + Send>>;
 
-/// When an agent with too many streams may retry. The keep-alive ends lost streams within two such delays.
+/// Retry delay for an agent that has too many streams. Keep-alives close dead streams within twice this delay.
 const STREAM_LIMIT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub fn serve_push_stream(
@@ -43,7 +43,7 @@ pub fn serve_push_stream(
     agent: AgentCaller,
     messages: Streaming<wire::AgentMessage>,
 ) -> ServerStream {
-    // Every step but the idle wait is boxed, because the stream retains the memory of its largest state.
+    // All steps except the idle wait are boxed, because the stream always occupies as much memory as its largest state.
     let opening = Box::pin(Session::open(
         service,
         stream_caller,
@@ -57,7 +57,7 @@ pub fn serve_push_stream(
             for body in outgoing {
                 yield message(body);
             }
-            // The body polls again only after it has passed on the last slice.
+            // The response body only polls the stream again after it has forwarded the last slice.
             session.large_update = None;
             if !session.wait_for_change().await? {
                 break;
@@ -110,7 +110,7 @@ impl Session {
             large_update: None,
             is_finished: false,
         });
-        // Only here can an agent cause a walk of all its entries at will.
+        // This is the only place where an agent can trigger a scan of all its entries on demand.
         let mut turn = session.guard.acquire_query_slot(&caller).await;
         session.check_room_to_open(resume_from)?;
         let resume = |state: &State, now| {
@@ -132,7 +132,7 @@ impl Session {
         Ok((session, outgoing))
     }
 
-    /// Sheds a complete update that could not be sent, before the work of building it.
+    /// Sheds the request early if there is no capacity to send a full update, to avoid the cost of building it.
     fn check_room_to_open(&self, resume_from: Option<ResumePoint>) -> Result<(), ApiError> {
         let now = self.guard.host.clock.now();
         let size = self.guard.consensus.read(|state| {
@@ -153,7 +153,7 @@ impl Session {
         admitted.map_err(|_| self.guard.admission.shed(1).into())
     }
 
-    /// Records acknowledgements until the hub wakes this stream. Returns false if the stream is over.
+    /// Records acknowledgements until the hub wakes this stream. Returns false if the stream has ended.
     async fn wait_for_change(&mut self) -> Result<bool, Status> {
         while !self.is_finished {
             let incoming = tokio::select! {
@@ -194,7 +194,8 @@ impl Session {
         self.large_update = self.admit(news.as_ref().map_or(0, AgentUpdate::size))?;
         let age = self.guard.consensus.time_since_quorum();
         let stale = is_stale(age);
-        // Before the update, so that an agent that is looking for a better server can judge this one at once.
+        // Send the staleness status before the update, so that an agent looking for a better server can evaluate this
+        // server immediately.
         let flipped = (stale != self.told_stale).then(|| staleness(age, stale));
         self.told_stale = stale;
         self.subscription.wake_at(self.next_deadline());
@@ -202,7 +203,7 @@ impl Session {
         Ok(flipped.into_iter().chain(update).collect())
     }
 
-    /// When this stream must act even if the state does not change.
+    /// Returns the next time this stream must wake up, even if the state does not change.
     fn next_deadline(&self) -> Timestamp {
         let soon = self
             .guard
@@ -210,17 +211,18 @@ impl Session {
             .clock
             .now()
             .saturating_add(STALENESS_CHECK_INTERVAL);
-        // Without a valid SVID, the agent has just learned that its authority was revoked, and the stream must end.
+        // If there is no valid SVID, the agent has just been told that its authority was revoked, and the stream must
+        // be closed.
         let svid_expiry = self.stream_caller.svid_expiry().unwrap_or(soon);
-        // The hub reports only changes that it saw itself, and it may miss a short one.
+        // The hub only reports staleness changes that it observes, and it may miss a brief one.
         let recheck = (self.told_stale != self.push_streams.was_stale()).then_some(soon);
         let others = recheck.into_iter().chain(self.told.namesake_expiry());
         others.fold(svid_expiry, Timestamp::min)
     }
 }
 
-/// Returns the message that makes a banned or evicted agent discard its identity. For any other error the agent should
-/// reconnect, possibly with another SVID.
+/// Returns the message that tells a banned or evicted agent to discard its identity. After any other error, the agent
+/// should reconnect, possibly with a different SVID.
 fn last_message(guard: &RequestGuard, error: ApiError) -> Result<Body, ApiError> {
     let banned = match &error {
         ApiError::Denied(AccessDenied::Agent { source, .. }) => match source {

@@ -54,7 +54,7 @@ fn answer(secret: &ApiKeySecret, kept: &HashedSecret) -> wire::CreateKeyResponse
 /// Creates an API key.
 ///
 /// # Errors
-/// If the label or lifetime is invalid, or the command fails.
+/// Fails if the label or lifetime is invalid, or if the command fails.
 pub async fn create_api_key(
     guard: &RequestGuard,
     permit: &Permit,
@@ -85,7 +85,7 @@ pub async fn create_api_key(
 /// Adds a new secret to an API key.
 ///
 /// # Errors
-/// As for [`create_api_key`], and if the key already has two valid secrets.
+/// Fails in the same cases as [`create_api_key`], or if the key already has two valid secrets.
 pub async fn rotate_api_key(
     guard: &RequestGuard,
     permit: &Permit,
@@ -97,7 +97,7 @@ pub async fn rotate_api_key(
         id: id.to_string(),
         ..RotateKey::default()
     };
-    // Older releases cannot decode a request that has the lifetimes.
+    // Older releases cannot decode a request that includes the lifetime fields.
     if guard.consensus.read(State::format_version) >= FORMAT_GUARDS {
         asked_for.life_seconds = request.life_seconds;
         asked_for.overlap_seconds = request.overlap_seconds;
@@ -120,7 +120,7 @@ pub async fn rotate_api_key(
 /// Revokes an API key and the sessions started with it.
 ///
 /// # Errors
-/// If the key does not exist, or the command fails.
+/// Returns an error if the key does not exist or the command fails.
 pub async fn revoke_api_key(
     guard: &RequestGuard,
     permit: &Permit,

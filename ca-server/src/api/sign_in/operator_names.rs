@@ -1,7 +1,7 @@
 //! Operator names, as reported by the identity provider.
 //!
-//! A name is stored only in its own sealed record, never in a certificate or an audit event. Erasing the record leaves
-//! an anonymous ID. Sign-in succeeds even if the name cannot be stored.
+//! A name is stored only in its own sealed record, never in a certificate or an audit event. Once the record is erased,
+//! only an anonymous ID remains. Sign-in succeeds even if the name cannot be stored.
 
 use mintmark_access::Permit;
 use mintmark_access::proposer::Proposer;

@@ -1,7 +1,7 @@
 //! Starts operator sessions.
 //!
 //! A session requires a [`VerifiedSignIn`], and its SVID is issued for the key that the credential is bound to. The
-//! state must accept the operator before the SVID is issued.
+//! SVID is issued only after the state machine has accepted the operator.
 
 use mintmark_access::{Caller, Permit};
 use mintmark_governance::operator::{Operator, SESSION_LENGTH_MAX};
@@ -82,7 +82,8 @@ async fn record(
         .map(drop)
 }
 
-/// Finds the operator record created by the same user's concurrent first sign-in on another server.
+/// Finds the operator record that was created when the same user concurrently signed in for the first time on another
+/// server.
 async fn became_known(
     guard: &RequestGuard,
     operator: &Operator,
@@ -95,7 +96,7 @@ async fn became_known(
     Ok(known.filter(|known| known.id != operator.id))
 }
 
-/// Adds the caller's selectors to a missing-grant error, so that an admin knows what to create a grant for.
+/// Adds the caller's selectors to a missing-grant error, so that an admin knows which selectors to use for the grant.
 fn with_selectors(error: ApiError, shown: &Selectors) -> ApiError {
     match error {
         ApiError::Refused {

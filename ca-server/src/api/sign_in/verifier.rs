@@ -1,4 +1,4 @@
-//! Authenticates sign-ins: with an ID token, with an API key, or as the renewal of a session.
+//! Authenticates sign-ins that use an ID token or an API key, and session renewals.
 //!
 //! Only this module creates a [`VerifiedSignIn`], which contains the CSR that was presented with the credential.
 //! Per-address rate limits apply before any cryptography, and callers that present a known secret have a separate
@@ -44,7 +44,7 @@ pub struct VerifiedSignIn {
 }
 
 impl VerifiedSignIn {
-    /// Returns the operator to record, the name reported by the provider, and the CSR for the SVID.
+    /// Returns the operator record to store, the name reported by the provider, and the CSR for the SVID.
     #[must_use]
     pub fn into_parts(self) -> (Operator, Option<String>, VerifiedCsr) {
         (self.operator, self.name, self.csr)
@@ -104,7 +104,7 @@ impl SignInVerifier {
     /// Verifies an ID token from the identity provider.
     ///
     /// # Errors
-    /// If the caller is rate-limited, or the token is invalid or not bound to the CSR's key.
+    /// Fails if the caller is rate-limited, or if the token is invalid or not bound to the CSR's key.
     pub async fn verify_by_token(
         &self,
         caller: &Caller,
@@ -160,7 +160,7 @@ impl SignInVerifier {
     /// through another server.
     ///
     /// # Errors
-    /// If the caller is rate-limited, or the key is invalid.
+    /// Fails if the caller is rate-limited or the key is invalid.
     pub async fn verify_by_api_key(
         &self,
         caller: &Caller,
@@ -201,10 +201,10 @@ impl SignInVerifier {
         })
     }
 
-    /// Verifies a session renewal, for which the provider must still accept the user.
+    /// Verifies a session renewal. The identity provider must still accept the user.
     ///
     /// # Errors
-    /// If the caller is rate-limited, the session has ended, or the ID token is for a different user.
+    /// Fails if the caller is rate-limited, the session has ended, or the ID token is for a different user.
     pub async fn verify_renewal(
         &self,
         caller: &Caller,
@@ -224,7 +224,7 @@ impl SignInVerifier {
             consensus.read(|state| state.operator(&id).cloned())
         };
         let key = spki_sha256(csr.public_key_spki());
-        // Let suspended operators through, so that the state rejects them with the actual reason.
+        // Let suspended operators through, so that the state machine rejects them with the correct error.
         let is_open = |one: &Operator| {
             one.suspended || now < one.session_until && one.is_session_key(Some(&key))
         };
@@ -242,7 +242,7 @@ impl SignInVerifier {
         });
         let token = token.map_err(|error| self.refuse(caller, error))?;
         let mut selectors = self.selectors(&token, &settings)?;
-        // A refreshed token need not repeat how the user originally authenticated, so keep those selectors.
+        // A refreshed token may omit the original authentication method, so keep the existing selectors for it.
         let known = operator.selectors.iter();
         let is_of_sign_in = |one: &&Selector| {
             one.kind() == "factor" || (one.kind(), one.value()) == SILENT_SIGN_IN_SELECTOR
@@ -260,7 +260,7 @@ impl SignInVerifier {
         })
     }
 
-    /// Returns the known operator that a certificate claims to identify. Nothing is verified.
+    /// Returns the known operator named in a certificate, without verifying the certificate.
     fn claimed(&self, chain: &[Vec<u8>]) -> Option<OperatorId> {
         let leaf = Certificate::parse(chain.first()?).ok()?;
         let id = SpiffeId::parse(leaf.content.names.uris.first()?).ok()?;
@@ -287,7 +287,7 @@ impl SignInVerifier {
     }
 }
 
-/// Finds the operator record of a user. If there are several, a suspended one takes precedence.
+/// Finds a user's operator record. If there are several, a suspended record takes precedence.
 pub fn find_operator_by_person(guard: &RequestGuard, person: &Selector) -> Option<Operator> {
     guard.consensus.read(|state| {
         let operators = state.operators();

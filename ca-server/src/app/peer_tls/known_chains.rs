@@ -2,8 +2,9 @@
 //!
 //! Every heartbeat carries the connection's certificate, and verifying it would cost more than the rest of the message.
 //!
-//! A cache hit gives the same result as verifying again: the chain and the trust-domain keys are identical, and the
-//! time is within the validity of every certificate. Membership is still checked against the state on every call.
+//! A cache hit is equivalent to verifying the chain again, because it requires an identical chain, identical
+//! trust-domain keys, and a time within every certificate's validity period. Membership is still checked against the
+//! state on every call.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};

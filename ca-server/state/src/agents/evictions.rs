@@ -1,7 +1,7 @@
-//! Records evicted agents for as long as one could return with an old SVID.
+//! Records evictions for as long as an evicted agent could reconnect with an old SVID.
 //!
-//! Every eviction since `complete_since` is recorded. Dropping one advances that time, so a gap in the record can only
-//! cause an agent to be rejected. `unknown_agents` uses this to distinguish lost agents from evicted ones.
+//! Every eviction since `complete_since` is recorded. Dropping an eviction advances that time, so a gap in the record
+//! can only cause an agent to be rejected. `unknown_agents` uses this to distinguish lost agents from evicted agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub(crate) struct Evictions {
 }
 
 impl Evictions {
-    /// Creates a record that is complete from this time on.
+    /// Creates an eviction record that is complete from the given time onwards.
     pub(crate) fn starting_at(complete_since: Timestamp) -> Self {
         Self {
             complete_since,
@@ -60,7 +60,7 @@ impl Evictions {
         }
     }
 
-    /// Drops evictions so old that the agent would have been offline for too long to resume anyway.
+    /// Drops evictions that are old enough that the agent could no longer resume anyway.
     pub(crate) fn prune(&mut self, now: Timestamp) {
         let is_over = |at: Timestamp| now.since(latest_issue(at)) > RESUME_OFFLINE_MAX;
         while self.by_time.first().is_some_and(|(at, _)| is_over(*at)) {
@@ -68,7 +68,7 @@ impl Evictions {
         }
     }
 
-    /// Returns true if the agent was evicted after an SVID was issued to it at this time.
+    /// Returns true if the agent was evicted after the given SVID issuance time.
     pub(crate) fn was_evicted_since(&self, agent: &SpiffeId, issued_at: Timestamp) -> bool {
         let evicted_at = self.by_agent.get(&hash(agent));
         evicted_at.is_some_and(|at| issued_at <= latest_issue(*at))
@@ -119,8 +119,8 @@ impl State {
     }
 }
 
-/// Returns the latest issue time that an SVID from before an eviction can have, given that the signing server's clock
-/// may have been ahead.
+/// Returns the latest possible issuance time of an SVID that predates an eviction, allowing for the signing server's
+/// clock being ahead.
 fn latest_issue(evicted_at: Timestamp) -> Timestamp {
     evicted_at.saturating_add(ISSUANCE_CLOCK_SKEW_MAX)
 }

@@ -1,7 +1,8 @@
 //! Cloud VMs that have joined.
 //!
-//! A cloud's identity document can be replayed, so it counts only for an instance that has never joined. That record
-//! outlives the instance's agent, because the document does not expire. Only [`ReadmitInstance`] removes it.
+//! A cloud identity document can be replayed, so it is accepted only from an instance that has never joined. Because
+//! the document does not expire, the record of the join outlives the instance's agent. Only [`ReadmitInstance`] removes
+//! the record.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ const INSTANCE_MAX: usize = 512;
 /// Maximum number of agents in one [`PruneAgents`].
 const PRUNED_AGENTS_MAX: usize = 1_000;
 
-/// The instances that have joined, as truncated hashes, since an autoscaling fleet adds millions over the years.
+/// The instances that have joined. They are stored as truncated hashes, because an autoscaling fleet accumulates
+/// millions of instances over the years.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct JoinedInstances(BTreeSet<[u8; 16]>);
 
@@ -57,7 +59,7 @@ pub(super) fn instance_name(instance: &str) -> Option<&str> {
     instance.split('#').next().filter(|name| !name.is_empty())
 }
 
-/// Names appear in suggested shell commands, so they have no special characters.
+/// Names appear in suggested shell commands, so they must not contain special characters.
 fn check_name(name: &str) -> Decision<()> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._/:".contains(c);
     if name.len() <= INSTANCE_MAX && name.contains(':') && name.chars().all(is_plain) {
@@ -77,7 +79,7 @@ impl State {
         ids.filter_map(|id| Some((id, self.nodes.get(id)?)))
     }
 
-    /// Checks an attestation against the instance's history, under whichever agent ID that was.
+    /// Checks an attestation against the instance's history, regardless of which agent ID the instance used before.
     pub(super) fn check_instance(&self, agent: &SpiffeId, body: &AttestNode) -> Decision<()> {
         let name = instance_name(&body.instance).unwrap_or_default();
         check_name(name)?;
@@ -105,7 +107,7 @@ impl State {
         }
     }
 
-    /// Records that an instance has joined. The audit event lets a restore do the same.
+    /// Records that an instance has joined. The audit event allows a restore to recreate this record.
     pub(super) fn record_instance(&mut self, context: &mut ApplyContext<'_>, name: &str) {
         if self.instances.0.insert(hash(name)) {
             let leaf = leaf_with_subject(context, "instance.join", name.to_owned());
@@ -255,7 +257,8 @@ impl ReplicatedCommand for PruneAgents {
             return Err(CommandRefusal::too_many_records(PRUNED_AGENTS_MAX));
         }
         for item in &self.agents {
-            // An eviction would lift a ban, and an agent that has attested again is not on a terminated machine.
+            // Skip banned agents, because eviction would lift the ban, and agents that have attested again, because
+            // their machines cannot have been terminated.
             let is_unchanged = |agent: &SpiffeId| {
                 let node = state.nodes.get_active(agent);
                 node.is_some_and(|node| node.record.attested_at_ms == item.attested_at_ms)

@@ -1,7 +1,7 @@
 //! Creates, consumes and expires join tokens. `revocation` revokes them.
 //!
-//! The state holds only a token's SHA-256, and a consumed token stays bound to one key. A token expires when its agent is
-//! banned or evicted. An unused one also stops working when its creator's role no longer covers its alias.
+//! The state stores only a token's SHA-256 hash, and a consumed token stays bound to one key. A token expires when its
+//! agent is banned or evicted. An unused token also becomes invalid when its creator's role no longer covers its alias.
 
 mod commands;
 mod revocation;
@@ -27,11 +27,10 @@ use crate::core::format::{FORMAT_NON_VOTERS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::privilege::Assigner;
 
-/// Tokens that may exist at a time; each holds a few hundred bytes of every
-/// server's memory.
+/// Maximum number of join tokens that can exist at once. Each uses a few hundred bytes of memory on every server.
 pub const JOIN_TOKENS_MAX: usize = 100_000;
 
-/// Most unused tokens of an operator who is not an admin.
+/// Maximum number of unused tokens per non-admin operator.
 pub const UNUSED_TOKENS_PER_OPERATOR_MAX: usize = 1_000;
 
 /// All join tokens.
@@ -88,14 +87,14 @@ impl JoinTokens {
         }
     }
 
-    /// Ends the token that this agent joined with, if it is still there.
+    /// Expires the token that this agent joined with, if it still exists.
     pub(crate) fn expire_for_agent(&mut self, agent: &SpiffeId, now: Timestamp) {
         if let Some(hash) = join_token_hash(agent) {
             self.end_one(&hash, now);
         }
     }
 
-    /// Ends the tokens that this party joined with, as [`JoinTokens::consume`] names it.
+    /// Expires the tokens used by this consumer, identified by the ID passed to [`JoinTokens::consume`].
     pub(crate) fn expire_consumed_by(&mut self, consumer_id: &str, now: Timestamp) {
         let is_its = |token: &JoinToken| token.agent_id == consumer_id;
         let hashes = self.by_hash.iter().filter(|(_, token)| is_its(token));
@@ -173,8 +172,8 @@ impl State {
             return Err(CommandRefusal::tokens_full(JOIN_TOKENS_MAX));
         }
         self.check_alias(context, &token.alias_spiffe_id)?;
-        // An alias entry that comes with the token is made now; else it is made
-        // when the token is consumed, and no path with the token is kept before.
+        // If the command includes an alias entry, create it now. Otherwise it is created when the token is consumed, so
+        // that no path containing the token is stored until then.
         let mut items = Vec::new();
         if let Some(entry) = &body.alias_entry {
             let item = self.create_entry(context, entry);
@@ -199,8 +198,8 @@ impl State {
         })
     }
 
-    /// Whether somebody may have this token whose roles are not for everything: it leads to nobody that there is or was,
-    /// and leaves room for others.
+    /// Checks that an operator with limited roles may create this token. The token must not map to a past, present or
+    /// expected agent, and the operator must be within the quota of unused tokens.
     fn check_modest(&self, hash: &[u8; 32], created_by: &str) -> Decision<()> {
         if self.has_agent_for_token(hash) {
             return Err(CommandRefusal::awaited_token());
@@ -216,7 +215,7 @@ impl State {
         Ok(())
     }
 
-    /// Drops unused tokens of operators who may not register anything any more.
+    /// Drops unused tokens whose creators no longer have permission to register workloads.
     pub(crate) fn prune_tokens_of_former_operators(&mut self, now: Timestamp) {
         let unused = self.tokens.iter().filter(|token| {
             !token.created_by.is_empty() && token.consumed_by_spki_sha256.is_empty()
@@ -231,8 +230,8 @@ impl State {
         self.tokens.drop_unused_of(&out);
     }
 
-    /// An alias is a workload's ID, or the servers' for a token that admits one. Whoever joins by such a token gets every
-    /// key, so it is made at the private socket only.
+    /// An alias is either a workload ID or, for a server join token, the servers' ID. A server that joins receives
+    /// every key, so server tokens can be created only through the admin socket.
     fn check_alias(&self, context: &ApplyContext<'_>, alias: &str) -> Decision<()> {
         if alias.is_empty() {
             return Ok(());
@@ -253,8 +252,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether this attestation may use the token that it names, if its method
-    /// is the one that needs a token.
+    /// Checks that this attestation may use the token it references, if its method requires a token.
     pub(crate) fn check_token_use(
         &self,
         agent: &SpiffeId,
@@ -283,8 +281,7 @@ impl State {
         Ok(())
     }
 
-    /// A token that exists, has not expired, and was consumed by nobody or by
-    /// this very key.
+    /// Returns the token if it exists, has not expired, and is either unused or was consumed by this same key.
     pub(crate) fn require_usable_token(
         &self,
         hash: &[u8; 32],
@@ -320,14 +317,13 @@ impl State {
         self.tokens.iter_after(after)
     }
 
-    /// Returns true if the token admits a server. Its alias is then the servers' ID, and no agent can use it.
+    /// Returns true if this is a server join token. Its alias is the servers' ID, and agents cannot use it.
     #[must_use]
     pub fn is_server_token(&self, token: &JoinToken) -> bool {
         SpiffeId::parse(&token.alias_spiffe_id).is_ok_and(|id| id.is_server())
     }
 
-    /// Binds the token to the key and returns the alias entry to be made, which
-    /// has to be asked for by the first use only.
+    /// Binds the token to the key. On first use only, returns the alias entry to create.
     pub(crate) fn consume_token(
         &mut self,
         agent: &SpiffeId,
@@ -366,8 +362,8 @@ impl State {
     }
 }
 
-/// The entry that gives a join-token agent another name. Its id follows from
-/// the token's hash, so that every replica makes the same one.
+/// Builds the alias entry for a join token agent. The entry ID is derived from the token's hash, so that every replica
+/// creates the same entry.
 fn alias_entry(agent: &SpiffeId, alias: &str, hash: &[u8; 32]) -> Entry {
     let mut id = format!("join-token-{}", hex::encode(hash));
     id.truncate("join-token-".len() + 32);

@@ -1,6 +1,7 @@
-//! Permanent node names, which entries use as parent IDs, and conflicts between machines that joined under one name.
+//! Permanent node names, which entries use as parent IDs, and conflicts between machines that joined under the same
+//! name.
 //!
-//! Nodes that share a name because one alias selects them all do not conflict.
+//! Nodes that share a name because they all match the same alias are not in conflict.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use crate::State;
 use crate::agents::AGENT_ID_SELECTOR;
 
-/// How many namesakes of one node are reported. Listing all of them for every node would be quadratic.
+/// Maximum number of name conflicts reported per node. Listing every conflict for every node would have quadratic cost.
 pub const NAMESAKES_MAX: usize = 10;
 
 /// Another machine with the same name.
@@ -30,8 +31,8 @@ impl State {
         self.own_names(agent).map(|entry| &entry.spiffe_id)
     }
 
-    /// Agents that joined with the same name as this one, if the SVIDs of both are valid at `now`: one that was banned, or is
-    /// gone, gets nothing by a name. At most [`NAMESAKES_MAX`] for each name.
+    /// Returns agents that joined with the same name as this agent, up to [`NAMESAKES_MAX`] per name. Both must have a
+    /// valid SVID at `now`, since a banned or departed agent gains nothing from a name.
     #[must_use]
     pub fn node_name_conflicts(
         &self,
@@ -54,17 +55,18 @@ impl State {
         .collect()
     }
 
-    /// When the agent's newest SVID expires. `None` if it has expired at `now`, or the agent is unknown or banned.
+    /// Returns the expiry of the agent's newest SVID, or `None` if it has expired at `now` or the agent is unknown or
+    /// banned.
     #[must_use]
     pub fn agent_svid_expiry(&self, agent: &SpiffeId, now: Timestamp) -> Option<Timestamp> {
         let record = &self.nodes.get_active(agent)?.record;
         Some(Timestamp::from_unix_millis(record.svid_not_after_ms)).filter(|expiry| *expiry > now)
     }
 
-    /// Whether a name entry with this ID is, or would be, among those that [`Self::node_name_conflicts`] reports.
+    /// Returns true if a name entry with this ID is, or would be, reported by [`Self::node_name_conflicts`].
     #[must_use]
     pub fn is_among_first_namesakes(&self, name: &SpiffeId, id: &EntryId, now: Timestamp) -> bool {
-        // One more than the limit, because an agent is not its own namesake.
+        // Take one more than the limit, because an agent does not conflict with itself.
         let last = self.live_name_entries(name, now).nth(NAMESAKES_MAX);
         last.is_none_or(|last| *id <= last.id)
     }
@@ -76,7 +78,7 @@ impl State {
         entries.map(|entry| &entry.parent_id)
     }
 
-    /// The entries that give this name to agents with a valid SVID, ordered by ID.
+    /// Returns the entries that assign this name to agents with a valid SVID, ordered by ID.
     fn live_name_entries(
         &self,
         name: &SpiffeId,
@@ -87,9 +89,9 @@ impl State {
         })
     }
 
-    /// The entries that give this agent's node a name of its own.
+    /// Returns the entries that assign a dedicated name to this agent's node.
     pub fn own_names(&self, agent: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
-        // Looked up by selector, because the agent may have very many other entries.
+        // Look up by selector, because the agent may have a large number of other entries.
         let selector = Selector::new(AGENT_ID_SELECTOR, agent.as_str()).ok();
         let entries = selector.map(|selector| self.entries.with_selector(&selector));
         let entries = entries.into_iter().flatten();
@@ -97,7 +99,7 @@ impl State {
     }
 }
 
-/// Whether the entry is only an alias for its parent, like the entry that comes with a join token.
+/// Returns true if the entry is only an alias for its parent, like the alias entry created for a join token.
 #[must_use]
 pub fn names_its_parent(entry: &RegistrationEntry) -> bool {
     let mut selectors = entry.selectors.iter();

@@ -60,8 +60,8 @@ fn rename_selectors(selectors: Selectors, name: impl Fn(&SpiffeId) -> SpiffeId) 
 }
 
 impl State {
-    /// Returns the form in which entries currently store this ID. A join token agent has its real ID only while it is
-    /// attested.
+    /// Returns this ID in the form currently stored in entries. The real ID of a join token agent is used only while
+    /// the agent is attested.
     #[must_use]
     pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
         if self.format_version() < FORMAT_PENDING_AGENTS {
@@ -92,7 +92,7 @@ impl State {
         }
     }
 
-    /// Returns true if an agent has joined with this token, or an entry refers to the agent that will.
+    /// Returns true if an agent has joined with this token, or if an entry already refers to the token's future agent.
     pub(crate) fn has_agent_for_token(&self, hash: &[u8; 32]) -> bool {
         let domain = self.trust_domain();
         let Some(name) = domain.and_then(|domain| name_of_token(domain, hash)) else {

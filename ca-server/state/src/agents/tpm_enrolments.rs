@@ -1,6 +1,6 @@
-//! The TPMs that may join, by the hash of their endorsement keys.
+//! The TPMs that are allowed to join, keyed by endorsement key hash.
 //!
-//! A manufacturer's certificate shows that a TPM is genuine, but not that it is ours, so every TPM needs an enrolment.
+//! A manufacturer's certificate proves that a TPM is genuine but not who owns it, so every TPM must be enrolled.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -62,7 +62,7 @@ impl State {
         self.tpm_enrolments.get(ek_sha256)
     }
 
-    /// Iterates over the enrolments with hashes above `after`, in order.
+    /// Iterates over the enrolments whose hashes are greater than `after`, ordered by hash.
     pub fn tpm_enrolments_after(
         &self,
         after: Option<[u8; 32]>,
@@ -77,7 +77,7 @@ impl State {
         SpiffeId::agent_id(self.trust_domain()?, TPM_METHOD, &hex::encode(ek_sha256)).ok()
     }
 
-    /// Checks that the node's TPM is enrolled, and returns the selector of its name.
+    /// Checks that the node's TPM is enrolled, and returns its name selector.
     pub(super) fn check_enrolled(
         &self,
         agent: &SpiffeId,
@@ -144,8 +144,9 @@ impl ReplicatedCommand for CreateTpmEnrolments {
 }
 
 impl ReviewedCommand for CreateTpmEnrolments {
-    /// An enrolment does not expire. If only those that lead to privileges today needed approval, an admin could enrol
-    /// a machine first, and then have a node alias for its name approved.
+    /// Enrolments do not expire, so all of them require approval. If approval depended on the privileges that an
+    /// enrolment currently confers, an admin could enrol a machine first and get a node alias for its name approved
+    /// later.
     fn is_critical(&self, _: &State) -> bool {
         true
     }

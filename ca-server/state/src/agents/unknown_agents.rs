@@ -1,7 +1,7 @@
 //! Decides how to treat an agent that presents an SVID unknown to the state.
 //!
-//! Data that the state removed deliberately never counts as lost. That covers banned and evicted agents and expired
-//! SVIDs. If in doubt, the agent must attest again. `epoch` holds issuance and readmits agents.
+//! Data that was deliberately removed from the state, such as banned or evicted agents and expired SVIDs, is never
+//! treated as lost. In ambiguous cases, the agent must attest again. `epoch` puts issuance on hold and readmits agents.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -14,14 +14,14 @@ use crate::agents::RESUME_OFFLINE_MAX;
 use crate::core::apply_context::ISSUANCE_CLOCK_SKEW_MAX;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// How to treat an agent whose SVID the state does not know.
+/// The action to take for an agent whose SVID is not recorded in the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnknownAgentAction {
-    /// Refuse it, because the state removed it deliberately, or it has to attest again.
+    /// Refuse the agent, because it was removed deliberately or must attest again.
     Refuse,
-    /// Readmit it, because it got the SVID in the period that a restore lost.
+    /// Readmit the agent, because its SVID was issued during the period lost in a restore.
     Readmit,
-    /// Have it retry after an operator has confirmed the restore.
+    /// Tell the agent to retry after an operator has confirmed the restore.
     AwaitRestoreConfirmation,
     /// Hold issuance, because the SVID proves that the state has lost data.
     HoldIssuance,
@@ -43,7 +43,8 @@ impl State {
             // In earlier formats, `apply()` performs only the first of these two checks.
             let adopted = self.check_adoption(svid, now).map(drop);
             let checked = adopted.and_then(|()| self.check_issued_during_data_loss(svid, now));
-            // An SVID has no selectors, so a readmitted node would match no alias. This one can attest again at once.
+            // An SVID carries no selectors, so a readmitted node would not match any alias. Refuse the node if its
+            // method allows it to attest again immediately.
             let agent = SpiffeId::parse(&svid.agent_id).ok();
             let agent = agent.filter(|agent| self.nodes.get(agent).is_none());
             let method = agent.as_ref().and_then(|id| id.path().split('/').nth(3));
@@ -114,7 +115,7 @@ impl State {
         }
     }
 
-    /// Rejects an agent that is banned, or was evicted after an SVID was issued to it at this time.
+    /// Rejects an agent that is banned, or that was evicted after the given SVID issuance time.
     fn check_not_withdrawn(&self, agent: &SpiffeId, issued_at: Timestamp) -> Decision<()> {
         if self.nodes.get(agent).is_some_and(|node| node.record.banned) {
             return Err(CommandRefusal::agent_banned(agent));
@@ -126,8 +127,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the time up to which evictions may be unknown. An agent without a record and with an older SVID may have
-    /// been evicted. For a newer SVID, the eviction would be recorded or would have happened in the lost period.
+    /// Returns the time before which evictions may be unrecorded. An unknown agent with an older SVID may have been
+    /// evicted. For a newer SVID, any eviction was either recorded or fell in the lost period.
     fn evictions_unknown_until(&self) -> Timestamp {
         let end_of_time = Timestamp::from_unix_millis(i64::MAX);
         let remembered = self.evictions.as_ref();
@@ -143,7 +144,7 @@ impl State {
     }
 }
 
-/// Returns when the agent last received an SVID, or when it attested if it has had none since.
+/// Returns the time at which the agent last received an SVID, or its attestation time if it has not received one since.
 fn last_given(record: &AttestedNode) -> Timestamp {
     let at_ms = match record.last_issued_at_ms {
         0 => record.attested_at_ms,

@@ -1,8 +1,8 @@
 //! Before-and-after diffs of the objects that a command changes.
 //!
-//! A command computes its [`Change`]s once, from the state before it. The site policy is evaluated on them, approvers
-//! sign them, and the audit log records them, so the three cannot disagree. From format 7 they are stored in requests
-//! and audit leaves: renaming a field or reformatting a value needs a new format.
+//! A command computes its [`Change`]s once, from the state before it is applied. The site policy evaluates them,
+//! approvers sign them, and the audit log records them, so all three see the same changes. Starting with format 7,
+//! changes are stored in requests and audit leaves, so renaming a field or reformatting a value requires a new format.
 
 mod leaves;
 pub(crate) mod objects;
@@ -19,7 +19,8 @@ pub use self::relations::{
     LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, is_relation,
 };
 
-/// Joins selectors on one line. Those with spaces or quotes are quoted, so that one cannot pass for several.
+/// Joins selectors into one line. Selectors that contain spaces or quotes are quoted, so that a single selector cannot
+/// be mistaken for several.
 pub(crate) fn selector_list(selectors: impl Iterator<Item = String>, separator: &str) -> String {
     let quoted = selectors.map(|text| match text.contains([' ', '"']) {
         true => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
@@ -81,7 +82,7 @@ impl Fields {
         found.map_or(&[], |(_, values)| values)
     }
 
-    /// Converts the fields into context for a change: facts that the command does not alter.
+    /// Converts the fields into context for a change, meaning facts that the command does not modify.
     pub(crate) fn into_context(self) -> impl Iterator<Item = FieldChange> {
         let set = self.0.into_iter().filter(|(_, values)| !values.is_empty());
         set.map(|(name, unchanged)| FieldChange {
@@ -121,7 +122,7 @@ pub(crate) fn diff(
     }
 }
 
-/// Describes an action that has parameters, but no earlier version.
+/// Describes an action that has parameters but no previous version to compare against.
 pub(crate) fn created(action: &str, subject: impl Into<String>, fields: Fields) -> Change {
     diff(action, subject, None, Some(fields))
 }

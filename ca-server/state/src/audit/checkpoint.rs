@@ -1,7 +1,8 @@
 //! Accepts signed checkpoints of the audit log into the replicated state.
 //!
-//! An accepted checkpoint is signed by the log's key, is larger than the previous one, and has the root that the tree
-//! had at its size. Each one therefore extends all earlier ones. Cosignatures are handled in `witnesses`.
+//! A checkpoint is accepted only if it is signed by the log's key, is larger than the previous checkpoint, and matches
+//! the tree's root at that size. Each checkpoint therefore extends all earlier ones. Cosignatures are handled in
+//! `witnesses`.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, Refusal, SignCheckpoint};

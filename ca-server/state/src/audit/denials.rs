@@ -1,4 +1,4 @@
-//! Records refusals that a server decided without the log, such as a failed authentication.
+//! Records denials that a server decided locally, without going through the log, such as failed authentications.
 
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordDenial};
@@ -11,11 +11,11 @@ use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
 
-/// From this format on a denial can name its requester and the entry that it was about.
+/// First format in which a denial can record its requester and the affected entry.
 const FORMAT_DETAILED_DENIALS: u32 = 7;
 
 impl State {
-    /// Returns true if [`RecordDenial`] may name a requester and an entry.
+    /// Returns true if [`RecordDenial`] may include a requester and an entry.
     #[must_use]
     pub fn records_detailed_denials(&self) -> bool {
         self.format_version() >= FORMAT_DETAILED_DENIALS
@@ -26,7 +26,8 @@ impl State {
         context: &mut ApplyContext<'_>,
         body: &RecordDenial,
     ) -> Decision<CommandResult> {
-        // Without a parent, only cluster-wide readers see the event. It can name a secret of any scope.
+        // Omit the parent so that only cluster-wide readers see the event, because it can mention a secret from any
+        // scope.
         let entry = EntryChange {
             entry_id: body.entry_id.clone(),
             spiffe_id: body.spiffe_id.clone(),

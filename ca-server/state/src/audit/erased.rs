@@ -1,7 +1,7 @@
 //! Placeholders for audit leaves whose content was erased (see `mintmark_audit::retention`) or lost.
 //!
-//! A placeholder keeps the leaf's hash, so that the tree still verifies, and its time, action and decision, so that it
-//! can be counted. It identifies no subject.
+//! A placeholder keeps the leaf's hash, so that the tree still verifies. It also keeps the time, action and decision,
+//! so that the event can still be counted. It does not identify a subject.
 
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_tlog::{Hash, leaf_hash};
@@ -68,7 +68,8 @@ fn left_of(leaf: &Leaf, erased_sha256: Vec<u8>) -> Leaf {
     }
 }
 
-/// Returns true for a valid placeholder. One with additional fields is forged, since no hash covers them.
+/// Returns true if the placeholder is valid. A placeholder with additional fields is treated as forged, because they
+/// are not covered by any hash.
 fn has_hash(leaf: &Leaf) -> bool {
     leaf.erased_sha256.len() == HASH_LENGTH && *leaf == left_of(leaf, leaf.erased_sha256.clone())
 }

@@ -29,19 +29,20 @@ use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 /// Default for how long the quorum may be missing.
 pub const DEFAULT_QUORUM_OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
-/// Default for how much longer SVIDs are renewed in `strict` mode.
+/// Default grace period during which SVIDs are still renewed in `strict` mode.
 pub const DEFAULT_RENEWAL_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
-/// The allowed range of the limit in seconds. The minimum leaves time for a few attempts.
+/// The allowed range, in seconds, for how long the quorum may be missing. The minimum leaves time for a few attempts.
 const MISSING_QUORUM_LIMIT_RANGE: std::ops::RangeInclusive<u64> = 10..=86_400;
 /// Maximum grace period: half a year.
 const GRACE_MAX: u64 = 180 * 86_400;
-/// After this long without a quorum, checkpoints are published without one, because readers need the newest leaves too.
+/// How long the quorum can be missing before checkpoints are published without it, so that readers still receive the
+/// newest leaves.
 const PUBLISH_WITHOUT_QUORUM_AFTER: Duration = Duration::from_secs(60);
-/// Stored for a witness that a command does not mention. The text is part of format 4: servers with different wording
-/// would diverge and stop.
+/// The reason stored for a witness that a command does not mention. The text is part of format 4, so servers with
+/// different wording would diverge and stop.
 const NOT_ASKED: &str = "it was not asked";
-/// Without a quorum, how long publication waits for whatever cosignatures are available.
+/// How long to wait for any available cosignatures before publishing without a quorum.
 const PARTIAL_COSIGNATURE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum length of the stored reason why a witness did not cosign.
 const PROBLEM_MAX: usize = 300;
@@ -49,7 +50,7 @@ const PROBLEM_MAX: usize = 300;
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct WitnessStatus {
     record: Witnessing,
-    /// The parsed policy of the record, if there is one.
+    /// The record's parsed policy, if it has one.
     policy: Option<WitnessPolicy>,
     /// Entries that no quorum has witnessed yet.
     new_entries: BTreeSet<EntryId>,
@@ -58,7 +59,7 @@ pub(crate) struct WitnessStatus {
 /// The operations that `strict` mode refuses while the quorum is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MissingQuorumEffect {
-    /// Nothing, because there is a quorum or the mode is not `strict`.
+    /// No operations are refused, because there is a quorum or the mode is not `strict`.
     AllowAll,
     /// Identities that the witnesses have not seen yet.
     RefuseNewIdentities,
@@ -144,8 +145,8 @@ impl WitnessStatus {
         self.new_entries.clear();
     }
 
-    /// Handles a newly signed checkpoint. It is published immediately if there is none yet, or if the quorum has been
-    /// missing for long.
+    /// Handles a newly signed checkpoint. It is published immediately if no checkpoint has been published yet, or if
+    /// the quorum has been missing for a long time.
     pub(crate) fn record_checkpoint(&mut self, now: Timestamp, checkpoint: &Checkpoint) {
         let shown = self.record.shown.as_ref();
         let is_stale = shown.is_none_or(|shown| {

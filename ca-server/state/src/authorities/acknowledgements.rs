@@ -1,7 +1,7 @@
 //! Decides when an authority may be activated, and which agents must acknowledge its bundle first.
 //!
-//! The audit leaf of an activation that did not wait names the missing agents. The previous authority becomes old in
-//! the same command.
+//! If an activation did not wait for all acknowledgements, its audit leaf lists the missing agents. The previous
+//! authority moves to the old state in the same command.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
@@ -14,16 +14,15 @@ use crate::authorities::authority_state_name;
 use crate::core::apply_context::ApplyContext;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Names of missing parties in a result; the count in the detail is of all.
+/// Maximum number of missing parties listed in a result. The count in the detail includes all of them.
 const MISSING_NAMES_MAX: usize = 100;
 
-/// An authority is replaced by force when this part of its life remains.
+/// An authority is forcibly replaced when its remaining validity drops to its lifetime divided by this value.
 const FORCED_ACTIVATION_DIVISOR: i64 = 6;
 
-/// The counted parties that have not acknowledged this authority: issuing
-/// servers that did not prove that they can use it, and agents with an
-/// unexpired SVID that do not serve a bundle with it. An agent that polls has
-/// acknowledged a bundle once it polled again after the answer that had it.
+/// Returns the parties that have yet to acknowledge this authority. These are issuing servers that have not proved that
+/// they can use it, and agents with an unexpired SVID that are not yet serving a bundle that contains it. A polling
+/// agent acknowledges a bundle by polling again after receiving it.
 #[must_use]
 pub fn missing_acknowledgements(state: &State, authority_id: &str, now: Timestamp) -> Vec<String> {
     let Some(authority) = state.authorities.get(authority_id) else {
@@ -46,8 +45,8 @@ pub fn missing_acknowledgements(state: &State, authority_id: &str, now: Timestam
 }
 
 impl State {
-    /// Whether no authority of this kind is active and unexpired: a fresh one
-    /// then begins without waiting for anybody.
+    /// Returns true if there is no active, unexpired authority of this kind. In that case, a new authority is activated
+    /// without waiting for acknowledgements.
     #[must_use]
     pub fn lacks_active_authority(&self, kind: AuthorityKind, now: Timestamp) -> bool {
         self.authorities
@@ -55,7 +54,8 @@ impl State {
             .is_none_or(|authority| authority.not_after_ms <= now.unix_millis())
     }
 
-    /// From when on the next one begins whoever is missing; `None` when none is active.
+    /// Returns the time from which the next authority is activated regardless of missing acknowledgements, or `None` if
+    /// no authority is active.
     #[must_use]
     pub fn forced_activation_time(&self, kind: AuthorityKind) -> Option<Timestamp> {
         let active = self.authorities.active(kind)?;
@@ -66,8 +66,8 @@ impl State {
         ))
     }
 
-    /// Whether the active authority is so near its end, or so unusable, that
-    /// the next one begins whoever is missing.
+    /// Returns true if the active authority is unusable or so close to expiry that its successor is activated
+    /// regardless of missing acknowledgements.
     #[must_use]
     pub fn activation_is_forced(&self, kind: AuthorityKind, now: Timestamp) -> bool {
         let Some(active) = self.authorities.active(kind) else {
@@ -78,9 +78,8 @@ impl State {
         active.tainted || left * i128::from(FORCED_ACTIVATION_DIVISOR) <= life
     }
 
-    /// Whether the next one begins without these parties because a server that
-    /// was removed may have kept the active one's key: only servers are not
-    /// waited for.
+    /// Returns true if activation may skip these acknowledgements because a removed server may have kept the active
+    /// authority's key. Only acknowledgements from servers can be skipped.
     #[must_use]
     pub fn may_skip_acks_after_server_removal(
         &self,
@@ -140,7 +139,7 @@ impl State {
         ground: Ground,
         now: Timestamp,
     ) -> Decision<()> {
-        // At a cold start nobody waits, so publishing is part of the same step.
+        // A cold start does not wait for acknowledgements, so the authority is published in the same step.
         let from_prepared =
             authority.state() == AuthorityState::Prepared && ground == Ground::ColdStart;
         if authority.state() != AuthorityState::Published && !from_prepared {

@@ -7,7 +7,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_identity::validity::Validity;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Settings};
 
-/// The allowed lifetime of keys that sign tokens for external services. Each is published days before it signs.
+/// The allowed lifetime of keys that sign tokens for external services. Each key is published days before it becomes
+/// active.
 pub const JWT_KEY_LIFETIME_RANGE: RangeInclusive<Duration> =
     Duration::from_hours(7 * 24)..=Duration::from_hours(366 * 24);
 

@@ -1,4 +1,4 @@
-//! Tracks the clients of the bundle endpoint, and delays new authorities until they have fetched them.
+//! Tracks bundle endpoint clients, and delays the activation of a new authority until the clients have fetched it.
 //!
 //! Federation partners only poll, so unlike agents they cannot acknowledge a bundle. A partner that misses a new
 //! authority rejects its SVIDs, including the one that authenticates the endpoint, and so cannot recover on its own.
@@ -22,11 +22,12 @@ use crate::core::refusals::{CommandRefusal, Decision};
 pub const BUNDLE_POLLERS_MAX: usize = 32;
 /// How often the time of a poller's last request is updated.
 const RECORD_PERIOD: Duration = Duration::from_hours(1);
-/// How long a poller counts as a partner after its last recorded request.
+/// How long a poller is considered a partner after its last recorded request.
 const POLLER_TTL: Duration = Duration::from_hours(24);
-/// Refresh periods between publication and activation. A partner may fail to fetch once.
+/// Number of refresh periods between publication and activation. This allows a partner to miss one fetch.
 const LEAD_PERIODS: u32 = 3;
-/// The same after a restore. The outage has made partners back off to more than four periods.
+/// Number of refresh periods between publication and activation after a restore. During the outage, partners back off
+/// to more than four periods.
 const LEAD_PERIODS_AFTER_RESTORE: u32 = 5;
 
 impl State {
@@ -56,7 +57,8 @@ impl State {
         self.federation.pollers.pollers = self.bundle_pollers(now).cloned().collect();
     }
 
-    /// Records that an attacker may hold the keys of all current authorities, so that their successors do not wait.
+    /// Records that the keys of all current authorities may be compromised, so that their successors are activated
+    /// without delay.
     pub(crate) fn record_authority_compromise(&mut self, now: Timestamp) {
         if self.format_version() >= FORMAT_GUARDS {
             let before_ms = self.authorities.time_after_last_prepared_ms(now);
@@ -75,7 +77,7 @@ impl State {
         })
     }
 
-    /// Returns true if a request from this address is worth a command.
+    /// Returns true if a request from this address should be recorded in the log.
     #[must_use]
     pub fn should_record_bundle_poll(&self, address: IpAddr, now: Timestamp) -> bool {
         let (pollers, address) = (&self.federation.pollers.pollers, address.to_string());
@@ -89,8 +91,8 @@ impl State {
             }
     }
 
-    /// Returns how long the successor of `active` is published before it signs, or `None` if it need not wait for
-    /// partners or must not.
+    /// Returns how long the successor of `active` must be published before activation, or `None` if waiting for
+    /// partners is unnecessary or not allowed.
     #[must_use]
     pub fn partner_lead_time(&self, active: &Authority, now: Timestamp) -> Option<Duration> {
         let (has_partners, is_compromised) = match self.format_version() >= FORMAT_GUARDS {
@@ -98,7 +100,8 @@ impl State {
                 self.bundle_pollers(now).next().is_some(),
                 active.prepared_at_ms < self.federation.pollers.compromised_before_ms,
             ),
-            // Older formats record neither. Most federations are mutual, and a compromise replaces the trust-domain key.
+            // Older formats record neither pollers nor compromises, so infer them: most federations are mutual, and the
+            // trust-domain key is replaced after a compromise.
             false => (
                 self.federated_domains().len() > 0,
                 self.keys.may_be_exposed || self.trust_domain_key_change().is_some(),
@@ -119,8 +122,8 @@ impl State {
         Some(self.trust_bundle()?.refresh_period().max(FETCH_PERIOD_MIN))
     }
 
-    /// Returns true if partners had fetched this authority by the time of the restored backup. They may have dropped its
-    /// predecessors since, so the newest such authority is the best one to reach them with.
+    /// Returns true if partners had fetched this authority when the restored backup was taken. They may have since
+    /// dropped its predecessors, so the newest fetched authority is the most likely to be trusted.
     #[must_use]
     pub fn was_fetched_before_restore(&self, authority: &Authority, now: Timestamp) -> bool {
         let start = self.epoch_start().zip(self.partner_poll_period());
@@ -133,7 +136,8 @@ impl State {
         })
     }
 
-    /// Returns the time by which partners have fetched a published authority, or `None` if it does not wait for them.
+    /// Returns the time by which partners will have fetched a published authority, or `None` if activation does not
+    /// wait for partners.
     #[must_use]
     pub fn earliest_activation_for_partners(
         &self,
@@ -141,7 +145,7 @@ impl State {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let active = self.authorities.active(next.kind())?;
-        // Under an unchanged upstream root, the bundle stays the same.
+        // The bundle does not change if the upstream root is the same.
         let root = next.upstream_chain.last();
         if root.is_some() && root == active.upstream_chain.last() {
             return None;

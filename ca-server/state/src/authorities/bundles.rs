@@ -1,8 +1,8 @@
 //! Derives the trust bundle, and the set of authorities that the cluster itself trusts, from the authorities.
 //!
-//! The sequence number is epoch · 2^40 + n, where n increases by one exactly when anything else in the bundle changes.
-//! Since format 5 it also increases when the cluster's own authorities change, which the bundle does not reflect under
-//! an upstream root. Bundle encodings are in `mintmark_identity`.
+//! The sequence number is epoch · 2^40 + n, where n increases by one whenever the rest of the bundle changes. Since
+//! format 5, it also increases when the cluster's own authorities change, because the bundle does not reflect those
+//! changes under an upstream root. It does not change otherwise. Bundle encodings are in `mintmark_identity`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::core::apply_context::ApplyContext;
 use crate::core::event::Event;
 use crate::core::format::FORMAT_RELEASE_0_3;
 
-/// Number of low bits of a sequence number that hold the counter; the epoch is above them.
+/// Number of low-order bits of a sequence number that hold the counter. The remaining bits hold the epoch.
 const COUNTER_BITS: u32 = 40;
 
 /// Minimum refresh hint. A shorter one would flood the servers.
@@ -105,7 +105,7 @@ impl State {
         Some(Arc::clone(cluster.bundle.trust.bundle()))
     }
 
-    /// Returns the authorities that authenticate the cluster's callers: its own unrevoked ones. The value is rebuilt on
+    /// Returns the cluster's own unrevoked authorities, which are used to authenticate callers. The value is rebuilt on
     /// every change, and is `None` before initialisation.
     #[must_use]
     pub fn cluster_authorities(&self) -> Option<Arc<ClusterAuthorities>> {
@@ -113,8 +113,8 @@ impl State {
         Some(Arc::clone(&cluster.bundle.trust))
     }
 
-    /// Builds a trust set from the authorities that match `is_included`, even if they are out of service, and from
-    /// `vouched_authorities`, which this state has lost.
+    /// Builds a trust set from the authorities that match `is_included`, even if they are no longer in use, and from
+    /// `vouched_authorities`, which were lost from this state.
     #[must_use]
     pub fn trust_from_authorities(
         &self,

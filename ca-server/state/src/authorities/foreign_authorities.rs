@@ -1,8 +1,9 @@
 //! Foreign authorities in this trust domain's bundle, such as those of a SPIRE server that this cluster replaces.
 //!
-//! Workloads trust them, but the cluster itself does not. A revoked one cannot be added again, even from a bundle that
-//! still contains it, and none outlives its certificate or key. An authority of another trust domain is refused: it could
-//! issue any identity in this one. Their bundles are in `federation`.
+//! Workloads trust foreign authorities, but the cluster itself does not. A revoked authority cannot be added again,
+//! even from a bundle that still contains it. Each authority is removed when its certificate or key expires.
+//! Authorities of other trust domains are refused, because they could issue any identity in this trust domain; those
+//! bundles are handled in `federation`.
 
 mod commands;
 
@@ -26,8 +27,8 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// installation about a hundred.
 pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
 
-/// Returns the SPIFFE ID by which a CA certificate names a trust domain other than `own`. An upstream root usually names
-/// none.
+/// Returns the SPIFFE ID in a CA certificate if it belongs to a trust domain other than `own`. Upstream roots usually
+/// have no SPIFFE ID.
 #[must_use]
 pub fn other_trust_domain_of(certificate: &[u8], own: &TrustDomain) -> Option<String> {
     let names = Certificate::parse(certificate).ok()?.content.names;
@@ -81,7 +82,8 @@ impl State {
         self.authorities.foreign()
     }
 
-    /// Returns the candidates that would change the bundle, which excludes the cluster's own and revoked authorities.
+    /// Returns the candidates that would change the bundle, excluding revoked authorities and the cluster's own
+    /// authorities.
     #[must_use]
     pub fn new_foreign_authorities(
         &self,
@@ -107,10 +109,10 @@ impl State {
         new
     }
 
-    /// Checks that no candidate names another trust domain, or has a key from a federated bundle.
+    /// Checks that no candidate belongs to another trust domain or uses a key from a federated bundle.
     ///
     /// # Errors
-    /// The reason for the refusal, as text for the user.
+    /// Returns a user-facing message that explains the refusal.
     pub fn check_authorities_are_local(&self, candidates: &[Authority]) -> Result<(), String> {
         let mut partners_by_key = BTreeMap::new();
         let domains = self.federated_domains();

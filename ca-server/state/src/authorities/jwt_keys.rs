@@ -1,8 +1,8 @@
-//! The key type of JWT authorities, and how long a key is published to external services before it signs.
+//! The key type of JWT authorities, and how long a key is published to external services before it is activated.
 //!
-//! The successor of a key that external services may have cached is published for a day first. If the current key may
-//! be compromised, the successor signs immediately. See also `rotation`, `authority_lifetime` and
-//! `mintmark_governance::openid`.
+//! If external services may have cached the current key, its successor is published for a day before activation. If the
+//! current key may be compromised, the successor is activated immediately. See also `rotation`, `authority_lifetime`
+//! and `mintmark_governance::openid`.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::authorities::authority_lifetime::{
 };
 use crate::core::format::FORMAT_RELEASE_0_3;
 
-/// How long a key is published before it signs. Most external services refresh keys at least daily, or when they see an
-/// unknown one.
+/// How long a key is published before it is activated. Most external services refresh their keys at least daily, or
+/// when they encounter an unknown key.
 pub const JWT_KEY_LEAD_TIME: Duration = Duration::from_hours(24);
 
-/// A key is replaced no later than this long before it expires.
+/// Minimum time between a key's replacement and its expiry.
 const TAKEOVER_TIME: Duration = Duration::from_hours(4);
 
 /// Returns true if the settings call for another key type or a much longer lifetime than this authority has.
@@ -31,7 +31,7 @@ pub fn has_outdated_jwt_key_type(settings: &Settings, authority: &Authority) -> 
     }
     let is_rsa = Jwk::from_spki(&authority.public_key_spki).is_ok_and(|key| key.is_rsa());
     let wanted = new_authority_lifetime(settings, AuthorityKind::Jwt);
-    // After a small change to the lifetime, the existing key may expire normally.
+    // If the lifetime only changed slightly, the existing key is left to expire normally.
     let is_brief = settings.jwt_key() != JwtKey::ShortLived && life(authority) < wanted / 2;
     is_rsa != (settings.jwt_key() == JwtKey::Rs256) || is_brief
 }
@@ -42,7 +42,8 @@ fn life(authority: &Authority) -> Duration {
 }
 
 impl State {
-    /// Returns the earliest time at which external services allow `next_authority` to replace the active one.
+    /// Returns the earliest time at which `next_authority` can replace the active authority without disrupting external
+    /// services.
     #[must_use]
     pub fn jwt_key_usable_from(&self, next_authority: &Authority) -> Option<Timestamp> {
         if self.format_version() < FORMAT_RELEASE_0_3 {

@@ -1,9 +1,10 @@
-//! Readmits authorities that signed during the period lost in a restore.
+//! Readmits authorities that were active during the period that was lost in a restore.
 //!
-//! They stay in the bundle until all their SVIDs have expired, so workloads keep trusting each other while their agents
-//! return one by one. They never sign here. The state's own record of an authority takes precedence over any reported
-//! one. An authority that was tainted or revoked in the lost period is not readmitted, nor is one that was deliberately
-//! pruned, because only statements from the lost period are accepted.
+//! Readmitted authorities stay in the bundle until all of their SVIDs have expired, so workloads keep trusting each
+//! other while their agents gradually reconnect. They are never used for signing again. If the state already has a
+//! record of an authority, that record takes precedence over a reported record. Authorities that were tainted or
+//! revoked during the lost period are not readmitted. Deliberately pruned authorities are not readmitted either,
+//! because only statements from the lost period are accepted.
 //!
 //! `ca_server::request::lost_authorities` verifies those statements, and `epoch` readmits agents.
 
@@ -65,7 +66,7 @@ impl State {
 
 /// Read access to authorities that may have been lost.
 impl State {
-    /// Returns true if this epoch started recently enough that agents from the previous one may still return.
+    /// Returns true if this epoch started recently enough that agents from the previous epoch may still reconnect.
     #[must_use]
     pub fn is_epoch_recent(&self, now: Timestamp) -> bool {
         self.epochs.rebirth.as_ref().is_some_and(|rebirth| {
@@ -74,8 +75,8 @@ impl State {
         })
     }
 
-    /// Returns true if this bundle sequence number belongs to a period that the state lacks: after the backup, or
-    /// beyond the current bundle if the disks were rolled back.
+    /// Returns true if the bundle sequence number falls in a period that is missing from the state: after the backup
+    /// or, if the disks were rolled back, after the current bundle.
     #[must_use]
     pub fn may_have_lost_bundle(&self, bundle_sequence: u64) -> bool {
         let known = match &self.epochs.rebirth {
@@ -95,7 +96,7 @@ impl State {
             .collect()
     }
 
-    /// Returns the candidates that are missing and unexpired, in the form in which they would be stored.
+    /// Returns the unexpired candidates that are missing from the state, converted to their stored form.
     #[must_use]
     pub fn lost_authorities(&self, candidates: &[Authority], now: Timestamp) -> Vec<Authority> {
         let candidates = candidates.iter().take(ADOPTED_AUTHORITIES_MAX);

@@ -1,7 +1,7 @@
-//! Authorities that an offline CA signs: a key waits with its CSR until an operator imports the certificate.
+//! Authorities signed by an offline CA. The key and its CSR remain pending until an operator imports the certificate.
 //!
-//! At most one key waits, and its certificate can be imported once. The proposing server validates the chain against
-//! the pinned roots, which are in its configuration and not in the state.
+//! At most one key is pending at a time, and its certificate can only be imported once. The proposing server validates
+//! the chain against the pinned roots, which are part of its configuration rather than the state.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::CaCertificate;
@@ -40,7 +40,7 @@ fn fingerprint(der: &[u8]) -> String {
 }
 
 impl State {
-    /// Returns the key that waits for a certificate from an offline CA.
+    /// Returns the pending key that is awaiting a certificate from an offline CA.
     #[must_use]
     pub fn authority_request(&self) -> Option<&AuthorityRequest> {
         self.authorities.request.as_ref()
@@ -85,7 +85,7 @@ impl State {
         let earliest_begin = now.saturating_sub(SVID_BACKDATE).floor_to_second();
         let mut authority = Authority {
             state: AuthorityState::Prepared.into(),
-            // Rotation measures the lifetime from the import, however early the certificate begins.
+            // Rotation measures the lifetime from the time of import, even if the certificate became valid earlier.
             not_before_ms: asked.not_before_ms.max(earliest_begin.unix_millis()),
             vault_record: request.vault_record.clone(),
             prepared_at_ms: (self.authorities.time_after_last_prepared_ms(now))
@@ -97,7 +97,8 @@ impl State {
             known.id == authority.id || known.public_key_spki == authority.public_key_spki
         };
         if let Some(known) = self.authorities.iter().find(is_same) {
-            // A backup from before the import has the key, and agents bring back the certificate. It stays in the bundle.
+            // After restoring a backup taken before the import, the key is pending again and the certificate may have
+            // been readmitted from agents. In that case, the authority stays in the bundle.
             let was_readmitted = known.state() == AuthorityState::Old
                 && known.vault_record.is_empty()
                 && known.certificate == authority.certificate
@@ -209,7 +210,7 @@ impl ReplicatedCommand for ImportAuthority {
 
     fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
         let authority = state.check_import(self, context.now)?;
-        // Only one successor may be pending, and this one has never signed.
+        // Only one successor may be pending, and the existing successor has never signed anything.
         let pending = [AuthorityState::Prepared, AuthorityState::Published];
         let x509 = state.authorities.of_kind(AuthorityKind::X509);
         let abandoned = x509.filter(|one| pending.contains(&one.state()));

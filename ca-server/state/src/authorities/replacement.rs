@@ -1,8 +1,8 @@
 //! Operator-initiated replacement of authorities and of everything that they signed.
 //!
-//! Commands start, pause, resume and abort a replacement. At most one runs at a time, and it ends with the step that
-//! completes it. It takes no steps itself but makes them due in `rotation`; `replacement_progress` reports its
-//! progress.
+//! Commands start, pause, resume and abort a replacement. At most one replacement runs at a time, and it finishes as
+//! soon as its last step is applied. A replacement does not perform any steps itself, but causes `rotation` to schedule
+//! them. `replacement_progress` reports its progress.
 
 mod commands;
 
@@ -138,8 +138,8 @@ impl State {
             && !self.running_replacement().is_some_and(keeps)
     }
 
-    /// Returns the agents that may still hold SVIDs from a tainted X.509 authority: their own SVID has not expired, and
-    /// they have not reported replacing everything.
+    /// Returns the agents that may still hold SVIDs from a tainted X.509 authority, meaning that their own SVID has not
+    /// expired and they have not reported renewing all of their SVIDs.
     pub fn agents_with_svids_signed_by<'a>(
         &'a self,
         authority: &'a Authority,
@@ -149,7 +149,7 @@ impl State {
             .filter(move |node| node.replaced_sequence < authority.tainted_sequence)
     }
 
-    /// Returns the agents to wait for: those that are not banned and have a valid SVID.
+    /// Returns the agents to wait for, which are all agents that have a valid SVID and are not banned.
     pub fn agents_to_wait_for(&self, now: Timestamp) -> impl Iterator<Item = &AttestedNode> {
         self.agent_records()
             .filter(move |node| !node.banned && node.svid_not_after_ms > now.unix_millis())

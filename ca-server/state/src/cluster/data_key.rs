@@ -1,8 +1,8 @@
-//! Rotates the vault's data key, which a removed server may still know.
+//! Rotates the vault's data key, because a removed server may still have a copy of it.
 //!
-//! Each step is one command. Every record stays decryptable with a data key that each remaining server has or can get
-//! from another. A data key is dropped only when no record needs it, and there are never more than two. The
-//! cryptography is in `mintmark_signer::authority::data_key`.
+//! Each step is a single command. At every step, each record can be decrypted with a data key that every remaining
+//! server either has or can obtain from another server. A data key is dropped only when no record needs it, and at most
+//! two data keys exist at a time. The cryptography is in `mintmark_signer::authority::data_key`.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ pub const RESEALED_RECORDS_MAX: usize = 16;
 /// A step in rotating the data key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataKeyStep {
-    /// Wrap the current key to a server that joined during the rotation.
+    /// Wrap the current key for a server that joined during the rotation.
     WrapForServer {
         /// The server's node ID.
         node_id: u64,
@@ -42,7 +42,7 @@ pub enum DataKeyStep {
         /// The current version, which is kept.
         before_version: u32,
     },
-    /// Generate a new key, because a removed server has the current one.
+    /// Generate a new key, because a removed server has a copy of the current key.
     ReplaceKey,
 }
 
@@ -57,7 +57,7 @@ pub fn next_data_key_step(state: &State) -> Option<DataKeyStep> {
         let newest = state.wrapped_data_key(server.node_id);
         newest.is_some_and(|key| key.version >= version)
     };
-    // This comes first, because a server without the current key could not open resealed records.
+    // Do this first, because a server without the current key would be unable to decrypt resealed records.
     if let Some(server) = state
         .servers_with_vault_access()
         .find(|server| !has_present(server))
@@ -103,7 +103,7 @@ impl State {
         known != 0 && known >= self.data_key_version()
     }
 
-    /// Returns the servers that hold data keys: those that are fully admitted and not leaving.
+    /// Returns the servers that hold data keys, which are all servers that are fully admitted and not leaving.
     pub fn servers_with_vault_access(&self) -> impl Iterator<Item = &Server> {
         self.servers().filter(|server| {
             let is_admitted = !server.peer_certificate.is_empty();

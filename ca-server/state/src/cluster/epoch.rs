@@ -1,10 +1,10 @@
-//! Recovery from a state that has lost part of its history.
+//! Recovery after part of the state's history has been lost.
 //!
-//! This module holds issuance when data loss is detected, starts a new epoch, and readmits agents that renewed their
-//! SVIDs during the lost period. A hold lasts until an operator starts an epoch. Every position in an epoch is later
-//! than all positions in the previous one. Anything that could grant access, such as join tokens and idempotent
-//! results, does not outlive its epoch, and agents denied during the lost period are not readmitted. The state itself
-//! is restored by `mintmark_backup::restore`.
+//! This module suspends issuance when data loss is detected, starts a new epoch, and readmits agents that renewed their
+//! SVIDs during the lost period. The issuance hold lasts until an operator starts a new epoch. Every position in an
+//! epoch is later than all positions in the previous epoch. Anything that could grant access, such as join tokens and
+//! stored idempotent results, is discarded when the epoch ends. Agents that were denied during the lost period are not
+//! readmitted. The state itself is restored by `mintmark_backup::restore`.
 
 mod commands;
 
@@ -45,7 +45,7 @@ pub const BACKUP_RECIPIENTS_MAX: usize = 32;
 /// Maximum number of former servers that the state records.
 const FORMER_SERVERS_MAX: usize = 32;
 
-/// Maximum length of an epoch's reason and of a backup recipient.
+/// Maximum length of the reason for a new epoch, and of a backup recipient.
 const TEXT_MAX: usize = 128;
 
 /// The state's record of data loss, restores and backups.
@@ -84,7 +84,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Rejects the serial number of a known SVID. Another server may have issued it without the proposer knowing yet.
+    /// Rejects a serial number that belongs to a known SVID. Another server may have issued the SVID before the
+    /// proposer learned of it.
     pub(crate) fn check_serial_is_unknown(&self, serial_bytes: &[u8]) -> Decision<()> {
         match self.serials.contains(&serial(serial_bytes)?) {
             true => Err(CommandRefusal::svid_known()),
@@ -92,7 +93,7 @@ impl State {
         }
     }
 
-    /// Fails while issuance is held until an operator confirms a restore.
+    /// Fails if issuance is on hold pending an operator's confirmation of a restore.
     pub(crate) fn check_issuance_not_held(&self) -> Decision<()> {
         if self.epochs.hold.is_none() {
             return Ok(());
@@ -130,7 +131,8 @@ impl State {
         // The new log has its own origin, key and checkpoints.
         self.audit.last_checkpoint = None;
         self.witnesses.reset(context.now, None);
-        // These may have been consumed, revoked or answered differently during the lost period.
+        // During the lost period, tokens may have been consumed or revoked, and requests may have had different
+        // results.
         self.tokens = crate::agents::join_tokens::JoinTokens::default();
         self.end_all_sessions(context.now);
         self.approvals.void_all_requests(context.now);
@@ -160,8 +162,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Writes the epoch's revocations and evictions to the new audit log, where a later restore of the same backup looks
-    /// for them.
+    /// Writes the epoch's revocations and evictions to the new audit log, so that they can be found if the same backup
+    /// is restored again.
     fn record_lost_denials(&mut self, context: &mut ApplyContext<'_>, body: &BeginEpoch) {
         let denial = |context: &ApplyContext<'_>, action: &str, subject: &str| Leaf {
             reason: body.ground.clone(),
@@ -176,7 +178,8 @@ impl State {
             if self.nodes.get(&agent).is_some() {
                 continue;
             }
-            // A leaf hides the ID of a join token agent that has no record. This one's token was used, so it is no secret.
+            // Add a temporary record, because audit events redact the ID of a join-token agent that has no record. This
+            // agent's token has already been used, so it is no longer secret.
             let record = unknown_agent(&agent, context.now);
             self.nodes.put(agent.clone(), record);
             let leaf = denial(context, "agent.evict", agent.as_str());
@@ -207,7 +210,8 @@ impl State {
         bans.iter().map(parse).collect()
     }
 
-    /// Stores a banned record even if the agent is unknown: an eviction alone would let it attest again.
+    /// Stores a banned record even if the agent is unknown, because an eviction alone would not prevent it from
+    /// attesting again.
     fn restore_ban(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -217,7 +221,7 @@ impl State {
         let known = self.nodes.get(agent).cloned();
         let mut node = known.unwrap_or_else(|| unknown_agent(agent, context.now));
         if let Some(certificate) = certificate {
-            // The agent may have attested with a newer certificate since.
+            // The agent may have re-attested with a newer certificate in the meantime.
             node.selectors.retain(|one| !is_certificate_selector(one));
             node.selectors.insert(certificate);
             node.record.selectors = selectors_to_state(&node.selectors);
@@ -260,8 +264,8 @@ impl State {
         })
     }
 
-    /// Returns the sequence number of the last bundle before the lost period, or 0 in earlier formats. An epoch that
-    /// only renumbers, after an earlier restore from the same backup, loses nothing further.
+    /// Returns the sequence number of the last bundle before the lost period, or 0 in earlier formats. No further
+    /// history is lost if the new epoch only resolves a numbering conflict with an earlier restore of the same backup.
     fn known_bundle_sequence(&self, body: &BeginEpoch) -> u64 {
         if self.format_version() < FORMAT_RELEASE_0_3 {
             return 0;
@@ -271,7 +275,7 @@ impl State {
         last.map_or_else(|| self.bundle_sequence(), |last| last.known_bundle_sequence)
     }
 
-    /// Returns the revoked authorities that this state has never seen. Earlier formats record none.
+    /// Returns the revoked authorities that are unknown to this state. Earlier formats do not record them.
     fn unknown_authorities(&self, withdrawn: &[String]) -> Vec<String> {
         if self.format_version() < FORMAT_RELEASE_0_3 {
             return Vec::new();
@@ -288,7 +292,7 @@ impl State {
         unknown.into_iter().cloned().collect()
     }
 
-    /// Returns the servers that are dropped when the cluster continues with only this one.
+    /// Returns the servers that are dropped when the cluster continues with `only_server` as its sole member.
     fn former_servers(&self, only_server: Option<&Server>) -> Vec<FormerServer> {
         if self.format_version() < FORMAT_RELEASE_0_3 {
             return Vec::new();
@@ -360,8 +364,8 @@ impl State {
         }
     }
 
-    /// Removes authorities that were revoked during the lost period from the bundle. That includes the active one,
-    /// because nothing in this epoch relies on it yet.
+    /// Removes from the bundle any authorities that were revoked during the lost period. Even the active authority can
+    /// be removed, because nothing in this epoch depends on it yet.
     fn revoke_lost(&mut self, ids: &[String]) {
         for id in ids {
             self.authorities.revoke_foreign(id);
@@ -386,8 +390,8 @@ impl State {
         }
     }
 
-    /// Schedules the previous epoch's authorities and data keys for immediate rotation, as after removing a server.
-    /// Others may have a copy of the data that this state was restored from.
+    /// Schedules immediate rotation of the previous epoch's authorities and data keys, as when a server is removed.
+    /// Other parties may have a copy of the data that this state was restored from.
     fn mistrust_keys(&mut self, now: Timestamp) {
         self.servers.last_departure_ms = self.authorities.time_after_last_prepared_ms(now);
         let data_key = self.vault.all_wrapped_keys().map(|key| key.version).max();
@@ -527,13 +531,13 @@ impl State {
 
 /// Read access to the epoch.
 impl State {
-    /// Returns the start and cause of the issuance hold, if there is one.
+    /// Returns the start time and cause of the issuance hold, if any.
     #[must_use]
     pub fn issuance_hold(&self) -> Option<&Hold> {
         self.epochs.hold.as_ref()
     }
 
-    /// Returns how this epoch started, or `None` if the cluster was created in it.
+    /// Returns how this epoch started, or `None` if it is the cluster's initial epoch.
     #[must_use]
     pub fn epoch_start(&self) -> Option<&Rebirth> {
         self.epochs.rebirth.as_ref()

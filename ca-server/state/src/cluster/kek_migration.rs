@@ -1,7 +1,7 @@
-//! Asks the servers to reseal their vaults, under key services or under a local key.
+//! Instructs the servers to reseal their vaults with either key services or a local key.
 //!
-//! The command carries only the direction. Each server reads the keys from its own configuration, so no caller can
-//! choose where a key goes. A server that joins later, or starts from a restore, is not affected.
+//! The command specifies only the direction of the migration. Each server reads the keys from its own configuration, so
+//! a caller cannot control where a key is sent. Servers that join later or start from a restore are not affected.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
@@ -16,7 +16,8 @@ use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Ru
 use crate::core::event::Event;
 use crate::core::refusals::Decision;
 
-/// Earlier releases cannot open a vault that key services seal, and cannot run in this format either.
+/// Earlier releases cannot open a vault that is sealed by key services. Requiring this format ensures that none of them
+/// are running.
 const FORMAT_KEK_MIGRATION: u32 = 7;
 const ACTION: &str = "cluster.migrate-kek";
 
@@ -43,7 +44,7 @@ impl ReplicatedCommand for MigrateKek {
     }
 
     fn apply(&self, state: &mut State, context: &mut ApplyContext<'_>) -> Decision<CommandResult> {
-        // Servers order migrations by this time, so no two may share it.
+        // Servers order migrations by this timestamp, so it must be unique.
         let earlier = state.servers().filter_map(|server| server.kek_migration);
         let requested_at_ms = earlier
             .map(|migration| migration.requested_at_ms.saturating_add(1))
@@ -71,7 +72,8 @@ impl ReviewedCommand for MigrateKek {
     }
 
     fn is_allowed_in_emergency(&self, _: Timestamp) -> bool {
-        // A running server holds its keys in memory, so it can wait for approvers even if its key service is lost.
+        // A running server has its keys in memory, so the migration can wait for approval even if the key service is
+        // lost.
         false
     }
 

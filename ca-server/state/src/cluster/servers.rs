@@ -20,7 +20,7 @@ use crate::core::event::Event;
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Servers of one cluster: a handful of voters, and learners that also sign.
+/// Maximum number of servers in a cluster, including a handful of voters and any learners, which also sign.
 pub const SERVERS_MAX: usize = 256;
 
 /// Longest name or address.
@@ -35,7 +35,7 @@ const INCARNATION_LENGTH: usize = 16;
 /// Longest namespace and name of a pod.
 const POD_NAME_MAX: usize = 512;
 
-/// How leaves call it when a pod shows its token to become a server.
+/// The method name recorded in audit events when a pod presents its token to join as a server.
 const POD_METHOD: &str = "k8s_pod";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,9 +48,8 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Assigns an id that was never used. From the second epoch on it carries
-    /// the epoch in its upper half, because a restored cluster may have
-    /// forgotten ids that were assigned after its backup.
+    /// Assigns an ID that has never been used. After the first epoch, the upper half of the ID contains the epoch,
+    /// because a restored cluster has no record of IDs that were assigned after its backup.
     fn assign(&mut self, epoch: u64) -> u64 {
         let id = self.next_id.max(first_id_of_epoch(epoch));
         self.next_id = id.saturating_add(1);
@@ -75,8 +74,8 @@ pub(crate) fn first_id_of_epoch(epoch: u64) -> u64 {
 }
 
 impl State {
-    /// Every rule about an admission, with the token that it uses up and the server as it is known already;
-    /// changes nothing.
+    /// Validates an admission without changing the state. Returns the hash of the token that it would consume and the
+    /// server's existing record, if any.
     pub(crate) fn check_admission(
         &self,
         actor: ActorKind,
@@ -114,7 +113,7 @@ impl State {
     ) -> Decision<CommandResult> {
         let (token, known) = self.check_admission(context.actor.kind(), body, context.now)?;
         let mut server = body.server.clone().unwrap_or_default();
-        // The operator decides this when creating the token; the server has no say, now or later.
+        // The operator sets this when creating the token. The server cannot choose or change it.
         server.non_voter = match known {
             Some(known) => known.non_voter,
             None => token
@@ -125,11 +124,11 @@ impl State {
         let reason = role_reason(server.non_voter);
         let (id, admitted_at_ms, action) = match known {
             Some(known) => {
-                // A server that repeats its admission does not know its certificate yet.
+                // A server that is retrying its admission has not received its certificate yet.
                 if server.peer_certificate.is_empty() {
                     server.peer_certificate.clone_from(&known.peer_certificate);
                 }
-                // A record that was made before the trust-domain key was replaced must not bring an old certificate back.
+                // A record created before the trust-domain key was replaced must not restore an old certificate.
                 if self.format_version() >= FORMAT_AUTHORITY_REPLACEMENT
                     && body.wrapped_data_key.is_none()
                     && !known.peer_certificate.is_empty()
@@ -183,8 +182,7 @@ impl State {
         })
     }
 
-    /// A server that is admitted by an unauthenticated caller needs a join token that admits
-    /// servers.
+    /// Checks that an unauthenticated caller presents a join token that is valid for admitting servers.
     fn check_server_token(
         &self,
         actor: ActorKind,
@@ -293,7 +291,7 @@ impl State {
         }
         self.append_leaf(context, server_leaf(context, "server.forget", id));
         context.emit(Event::ServersChanged);
-        // The change may have been waiting only for this server.
+        // This server may have been the last one blocking the trust-domain key rotation.
         self.advance_trust_domain_key_change(context);
         Ok(CommandResult::default())
     }
@@ -311,7 +309,7 @@ impl State {
         self.servers.next_id
     }
 
-    /// Whether a server that was removed may have the key of this authority.
+    /// Returns true if a removed server may have a copy of this authority's key.
     #[must_use]
     pub fn may_authority_key_be_exposed(&self, authority: &Authority) -> bool {
         authority.prepared_at_ms < self.servers.last_departure_ms
@@ -329,7 +327,7 @@ pub fn is_valid_name_or_address(text: &str) -> bool {
     text.len() <= TEXT_MAX && !text.contains(char::is_control)
 }
 
-/// Form of a server record, of the first one too.
+/// Validates the structure of a server record. This also applies to the first server.
 pub(crate) fn check_server(server: &Server) -> Decision<()> {
     parse_sha256("peer_spki_sha256", &server.peer_spki_sha256)?;
     if server.incarnation.len() != INCARNATION_LENGTH {
@@ -351,7 +349,7 @@ pub(crate) fn check_server(server: &Server) -> Decision<()> {
     Ok(())
 }
 
-/// The first server, as the cluster's first command brings it.
+/// Validates the first server's record in the cluster initialization command.
 pub(crate) fn check_first_server(server: Option<&Server>, now: Timestamp) -> Decision<Server> {
     let mut server = server.cloned().unwrap_or_default();
     check_server(&server)?;
@@ -362,7 +360,7 @@ pub(crate) fn check_first_server(server: Option<&Server>, now: Timestamp) -> Dec
     Ok(server)
 }
 
-/// The reason in audit events about a server or its token.
+/// Returns the reason text for audit events about a server or its token.
 pub(crate) fn role_reason(is_non_voter: bool) -> String {
     if is_non_voter { "non-voter" } else { "" }.to_owned()
 }

@@ -42,7 +42,7 @@ const AUDIT_RETENTION_MIN_SECONDS: u64 = 24 * 60 * 60;
 /// Maximum number of `acr` or `amr` values that indicate a second factor.
 const FACTORS_MAX: usize = 32;
 
-/// The epoch must fit above the counter in a bundle's sequence number.
+/// Maximum epoch. The epoch must fit in the bits above the counter in a bundle's sequence number.
 pub(crate) const EPOCH_MAX: u64 = (1 << 23) - 1;
 
 /// Maximum size of the trust-domain key's certificate.
@@ -143,7 +143,8 @@ impl State {
         if self.format_version() >= FORMAT_RELEASE_0_3
             && old.is_some_and(|old| is_other_provider(old, settings.provider.as_ref()))
         {
-            // The new provider has different subjects for the same users, and one user must not act as two.
+            // The new provider uses different subjects for the same users, so end existing sessions to prevent one user
+            // from acting as two operators.
             self.end_sso_sessions(context.now);
             self.approvals.void_all_requests(context.now);
         }
@@ -160,8 +161,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Under another provider, users have new operator IDs and could confirm their own emergencies. The admin socket is
-    /// exempt, because nobody can confirm anything once the old provider is gone.
+    /// With a different provider, users are assigned new operator IDs and could confirm their own emergency actions.
+    /// The admin socket is exempt, because confirmation is impossible once the old provider is unavailable.
     fn check_emergencies_confirmed(&self, actor: &Actor, new: &Settings) -> Decision<()> {
         let old = self.settings().and_then(|old| old.provider.as_ref());
         let is_replaced = old.is_some_and(|old| is_other_provider(old, new.provider.as_ref()));
@@ -173,8 +174,8 @@ impl State {
         }
     }
 
-    /// Predicts whether a change of the identity provider is refused. Servers call this before they propose the change
-    /// or ask for its approval, under every format.
+    /// Predicts whether a change of identity provider would be rejected. Servers call this before proposing the change
+    /// or requesting approval for it, regardless of the cluster format.
     #[must_use]
     pub fn precheck_settings(&self, actor: &Actor, new: &Settings) -> CommandResult {
         let refused = self.check_emergencies_confirmed(actor, new).err();
@@ -246,7 +247,7 @@ pub(crate) fn check_trust_domain_key(key: &TrustDomainKey) -> Decision<()> {
     Ok(())
 }
 
-/// Checks that the log's origin belongs to the trust domain, and returns the verifier named after it.
+/// Checks that the log's origin belongs to the trust domain, and returns a verifier for that origin.
 pub(crate) fn check_log_key(key: &LogKey, trust_domain: &TrustDomain) -> Decision<NoteVerifier> {
     let public_key = parse_sha256("log_key.public_key", &key.public_key)?;
     if !key.origin.starts_with(&format!("{trust_domain}/audit/")) {
@@ -258,8 +259,7 @@ pub(crate) fn check_log_key(key: &LogKey, trust_domain: &TrustDomain) -> Decisio
         .map_err(|error| CommandRefusal::invalid(error.to_string()))
 }
 
-/// Validates settings, which must be complete. Otherwise a default that changes in a later release would make replicas
-/// diverge.
+/// Validates settings. All fields must be set, because replicas would diverge if a default changed in a later release.
 pub(crate) fn check_settings(settings: &Settings) -> Decision<TtlPolicy> {
     let ttl = |name: &str, seconds: u64| match seconds {
         0 => Err(CommandRefusal::invalid(format!("{name} is not set"))),
@@ -350,7 +350,7 @@ fn check_provider(provider: &Provider) -> Decision<()> {
     Ok(())
 }
 
-/// Read access to the cluster's own properties. Each is `None` before initialisation.
+/// Accessors for cluster-level properties. Each returns `None` before initialisation.
 impl State {
     /// The trust domain.
     #[must_use]

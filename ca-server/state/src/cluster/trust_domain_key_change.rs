@@ -116,7 +116,7 @@ impl State {
         if context.actor.node_id != body.node_id {
             return Err(CommandRefusal::only_for_itself());
         }
-        // A late retry may still refer to the first phase.
+        // A delayed retry may still refer to the first phase.
         if let Some(change) = &mut self.keys.change
             && change.switched == body.switched
             && let Err(place) = change.done_by.binary_search(&body.node_id)
@@ -135,7 +135,7 @@ impl State {
         if self.servers_pending_key_change().next().is_some() {
             return;
         }
-        // Every server presents its new certificate, so the old key is no longer needed.
+        // All servers now present their new certificates, so the old key is no longer needed.
         if change.switched {
             let old = change.other.unwrap_or_default();
             self.vault.remove_record(&old.vault_record);
@@ -178,7 +178,7 @@ impl State {
     }
 
     /// Returns true if the next trust-domain key should be generated now. The removed server must have left and the
-    /// data key must have been rotated, so that the new key is not sealed under a compromised one.
+    /// data key must have been rotated, so that the new key is not sealed with a compromised data key.
     #[must_use]
     pub fn needs_next_trust_domain_key(&self) -> bool {
         let is_settled = |server: &Server| !server.leaving && !server.peer_certificate.is_empty();
@@ -196,7 +196,7 @@ impl State {
         self.keys.may_be_exposed || self.keys.change.is_some() || self.servers().any(is_leaving)
     }
 
-    /// Returns true if the trust-domain key is possibly compromised and the servers have yet to switch to the next one.
+    /// Returns true if the trust-domain key may be compromised and the servers have not switched to the next key yet.
     #[must_use]
     pub fn is_pin_about_to_change(&self) -> bool {
         let is_prepared = self.keys.change.as_ref().is_some_and(|one| !one.switched);
@@ -219,7 +219,8 @@ impl State {
         })
     }
 
-    /// Returns the trust-domain keys that servers authenticate each other with: one, or two during a rotation.
+    /// Returns the trust-domain keys that servers use to authenticate each other. There is normally one key, and there
+    /// are two during a rotation.
     pub fn trusted_peer_signing_keys(&self) -> impl Iterator<Item = &TrustDomainKey> {
         let other = self.keys.change.iter().filter_map(|one| one.other.as_ref());
         self.trust_domain_key().into_iter().chain(other)

@@ -1,6 +1,6 @@
 //! Stores sealed records and wrapped data keys, which only `mintmark_signer` can decrypt.
 //!
-//! A record or wrapped key is never replaced by one under an older data key.
+//! A record or wrapped key is never replaced by a version that uses an older data key.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ const WRAPPED_KEYS_PER_SERVER_MAX: usize = 4;
 pub(crate) struct SealedVault {
     records: BTreeMap<String, VaultRecord>,
     wrapped_keys: BTreeMap<(u64, u32), WrappedDataKey>,
-    /// The newest data key version that a server had when it left.
+    /// The newest data key version held by any server at the time it left the cluster.
     pub(crate) exposed_data_key_version: u32,
 }
 

@@ -1,7 +1,7 @@
 //! Records the progress and findings of detection rules, and the lockouts that they impose.
 //!
-//! Each finding is recorded once, even across leader changes. A rule can only lock out one operator at a time, for
-//! [`LOCKOUT_DURATION`], and rules can do so at most [`LOCKOUTS_MAX`] times in that period, so that a false alarm
+//! Each finding is recorded once, even across leader changes. Each lockout applies to a single operator and lasts for
+//! [`LOCKOUT_DURATION`]. Rules can impose at most [`LOCKOUTS_MAX`] lockouts in that period, so that a false positive
 //! cannot cause an outage. The rules are in `mintmark_audit::detection`.
 
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) struct DetectionProgress {
 struct WithheldAccess {
     operator: OperatorId,
     since: Timestamp,
-    /// An admin ended the lockout. It still counts towards the limit.
+    /// Whether an admin lifted the lockout. A lifted lockout still counts towards the limit.
     ended: bool,
 }
 
@@ -78,7 +78,7 @@ impl DetectionProgress {
         })
     }
 
-    /// Returns the end of the operator's lockout, if there is one.
+    /// Returns when the operator's lockout expires, if the operator is locked out.
     pub(crate) fn locked_out_until(
         &self,
         operator: &OperatorId,
@@ -109,7 +109,8 @@ impl State {
         self.check_format(FORMAT_RELEASE_0_3)?;
         let (seen, size) = (self.detection.next_leaf, self.audit.frontier.size());
         if body.findings.len() > FINDINGS_MAX || body.next_leaf <= seen || body.next_leaf > size {
-            // Another leader recorded these first, or this one read leaves that were never committed.
+            // Either another leader has already recorded these findings, or this leader read leaves that were never
+            // committed.
             return Err(CommandRefusal::invalid(
                 "these audit events were already processed",
             ));
@@ -137,7 +138,7 @@ impl State {
         let now = context.now;
         let withheld = self.detection.withheld.iter();
         let lately = withheld.filter(|one| now < one.until()).count();
-        // The limit does not apply to an operator who repeats a lockout that a restore lost.
+        // The limit does not apply when an operator replays a lockout that was lost in a restore.
         let is_rule = context.actor.kind() != Kind::Local;
         if is_rule && lately >= LOCKOUTS_MAX {
             return Err(CommandRefusal::withheld_often(LOCKOUTS_MAX));
@@ -162,7 +163,7 @@ impl State {
     }
 }
 
-/// Read access for the job that runs the rules, and for lists of operators.
+/// Accessors used by the detection job and for listing operators.
 impl State {
     /// Returns the first leaf that the detection rules have not processed.
     #[must_use]
@@ -170,7 +171,7 @@ impl State {
         self.detection.next_leaf
     }
 
-    /// Returns the end of the operator's lockout, if there is one.
+    /// Returns when the operator's lockout expires, if the operator is locked out.
     #[must_use]
     pub fn operator_locked_out_until(&self, id: &OperatorId, now: Timestamp) -> Option<Timestamp> {
         self.detection.locked_out_until(id, now)

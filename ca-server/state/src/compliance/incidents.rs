@@ -1,8 +1,8 @@
 //! Incidents with their notes and notification deadlines.
 //!
-//! A deadline never changes. A closed incident changes only when one of its duties is marked as done. The list is
-//! bounded, and only closed incidents are dropped from it. Operators send the notifications themselves, and export
-//! evidence with `mintmark incident export`.
+//! Deadlines never change. The only change allowed to a closed incident is marking one of its duties as done. The list
+//! of incidents is bounded, and only closed incidents are evicted from it. Operators send the notifications themselves,
+//! and export evidence with `mintmark incident export`.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ pub const INCIDENT_NOTES_MAX: usize = 100;
 /// Maximum length of a description or note in bytes.
 pub const INCIDENT_TEXT_MAX: usize = 500;
 
-/// From this format on the notification duties of an incident remain open when it is closed, and can be completed.
+/// The first format in which an incident's notification duties remain open, and can still be completed, after the
+/// incident is closed.
 const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 /// How long a missed deadline of a closed incident stays in the metrics. Without a limit, an upgrade would raise an alert
 /// for every incident that was ever closed with an open duty.
@@ -36,11 +37,11 @@ const CLOSED_DEADLINE_ALERT_PERIOD: Duration = Duration::from_hours(7 * 24);
 /// An obligation to report an incident.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NotificationDuty {
-    /// To the data protection authority, under article 33 of the GDPR.
+    /// Notify the data protection authority, under article 33 of the GDPR.
     Gdpr,
-    /// To the affected individuals and the department of health, under 45 CFR 164.404 and 408.
+    /// Notify the affected individuals and the department of health, under 45 CFR 164.404 and 408.
     Hipaa,
-    /// To the Moroccan data protection authority. The law does not require this, so it is voluntary.
+    /// Notify the Moroccan data protection authority. This is voluntary, as the law does not require it.
     Cndp,
     /// To customers, as required by contract.
     Contract,
@@ -106,7 +107,8 @@ impl IncidentList {
         })
     }
 
-    /// Drops the oldest closed incident if the list is full. With `spares_duties`, those with open duties go last.
+    /// Drops the oldest closed incident if the list is full. If `spares_duties` is set, incidents with open duties are
+    /// dropped last.
     fn make_room(&mut self, spares_duties: bool) -> Decision<()> {
         if self.incidents.len() < INCIDENTS_MAX {
             return Ok(());
@@ -268,7 +270,7 @@ impl State {
     pub fn pending_notification_duties(
         &self,
     ) -> impl Iterator<Item = (u64, NotificationDuty, Timestamp)> {
-        // In earlier formats, nothing could end an alert about a closed incident.
+        // In earlier formats, there was no way to clear an alert for a closed incident.
         let includes_closed = self.keeps_duties_after_closing();
         let oldest = self.last_command_time();
         let oldest_ms = oldest

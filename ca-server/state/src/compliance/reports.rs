@@ -1,7 +1,7 @@
 //! Records the hashes of reports in the audit log, so that anyone can verify that a report is unmodified.
 //!
-//! The hash is in the leaf's subject, so the leaf alone is enough for that. The log does not vouch for a report's
-//! contents.
+//! The hash is stored in the leaf's subject, so verification needs only the leaf. The log does not attest that a
+//! report's contents are accurate.
 
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;

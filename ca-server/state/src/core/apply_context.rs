@@ -40,11 +40,11 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) roles: ScopedRoles,
     /// Identities that lead to privileges, computed on first use.
     pub(crate) role_granting_ids: OnceCell<BTreeSet<SpiffeId>>,
-    /// Identities that lead to secrets that the actor may not manage, computed on first use.
+    /// Identities that grant access to secrets that the actor is not allowed to manage. Computed on first use.
     pub(crate) secret_granting_ids: OnceCell<BTreeSet<SpiffeId>>,
     /// The approval that the command uses, if it needs one.
     pub(crate) approval: Option<UsedApproval>,
-    /// The changes that the command's audit events have yet to record.
+    /// The changes that have not been recorded in the command's audit events yet.
     pub(crate) changes: Vec<Change>,
     /// SHA-256 of the encoded body.
     pub(crate) request_sha256: [u8; 32],

@@ -1,7 +1,8 @@
 //! The description that every replicated command must have, and the list of all commands.
 //!
-//! Each command message implements [`ReplicatedCommand`] next to its rule. Neither the traits nor [`Rules`] have
-//! defaults, so a command that omits a guard does not compile. `docs/extending.md` shows how to add a command.
+//! Each command message implements [`ReplicatedCommand`] alongside the code that applies it. The traits and [`Rules`]
+//! have no defaults, so a command that omits a guard does not compile. `docs/extending.md` explains how to add a
+//! command.
 
 use mintmark_governance::permitted_scopes::ScopedRoles;
 use mintmark_governance::role::Permission;
@@ -29,7 +30,8 @@ pub(crate) trait ReplicatedCommand {
     /// Returns the guards that apply before [`Self::apply`]. They may depend on the command's fields.
     fn rules(&self) -> Rules<'_>;
 
-    /// Builds the audit event that names the command when it is refused as a whole, or is the action of a request.
+    /// Builds the audit event that identifies the command when it is rejected as a whole or is the subject of an
+    /// approval request.
     fn audit_event(&self, context: &ApplyContext<'_>) -> Leaf;
 
     /// Changes the state and appends the audit events. A refusal must leave the state unchanged.
@@ -38,8 +40,8 @@ pub(crate) trait ReplicatedCommand {
 
 /// The guards of a command.
 pub(crate) struct Rules<'a> {
-    /// The first format in which all servers know the command and every field that it sets. An older server stops at
-    /// an unknown command, and diverges on an unknown field.
+    /// The first format in which all servers support the command and every field that it sets. An older server would
+    /// halt on an unknown command and diverge on an unknown field.
     pub(crate) min_format: u32,
     /// Who may send the command, in addition to the admin socket and operators with the `permission`.
     pub(crate) senders: Vec<Sender<'a>>,
@@ -56,7 +58,7 @@ pub(crate) struct Rules<'a> {
 pub(crate) enum Sender<'a> {
     /// A job on a member of the cluster.
     Server,
-    /// A server that need not be a member, because the cluster has none yet.
+    /// The server that initializes the cluster. Membership is not required, because the cluster has no members yet.
     FoundingServer,
     /// An SVID with an unexpired `admin` entry.
     Admin,
@@ -77,14 +79,14 @@ pub(crate) enum Sender<'a> {
 pub enum Needs {
     /// No role allows the command.
     NoRole,
-    /// The permission in at least one scope. The command's rule checks the scope of each object.
+    /// Requires the permission in at least one scope. The command's rule checks the scope of each object.
     InAnyScope(Permission),
     /// The permission for the whole trust domain.
     Everywhere(Permission),
 }
 
 impl Needs {
-    /// Checks that the roles allow this kind of command at all.
+    /// Checks that the roles allow this kind of command, before any per-object checks.
     pub(crate) fn check(self, roles: &ScopedRoles) -> Decision<()> {
         let is_allowed = match self {
             Self::NoRole => {
@@ -106,33 +108,35 @@ impl Needs {
 
 /// Whether approvals and the site policy can apply to a command.
 pub(crate) enum Review<'a> {
-    /// They never do. The command revokes a single party's access, grants nothing, or is not sent by operators.
+    /// The command is exempt from both, because it revokes a single party's access, grants nothing, or is not sent by
+    /// operators.
     Exempt,
     /// They can, as the command's [`ReviewedCommand`] implementation specifies.
     Required(&'a dyn ReviewedCommand),
 }
 
-/// A command that can need approval, or be denied by the site policy.
+/// A command that may require approval or be denied by the site policy.
 pub(crate) trait ReviewedCommand {
-    /// Returns true if the command grants privileges or takes something away from the whole trust domain.
+    /// Returns true if the command grants privileges or has a destructive effect on the whole trust domain.
     fn is_critical(&self, state: &State) -> bool;
 
     /// Returns true if the site policy is evaluated for the command. A policy must not be able to block a revocation.
     fn is_governed_by_policy(&self, state: &State) -> bool;
 
-    /// Returns true if the command may skip approval in an emergency, because it contains damage or keeps the service
-    /// running. It must not export the cluster's keys, or change who has authority for more than a day.
+    /// Returns true if the command may skip approval in an emergency because it limits damage or keeps the service
+    /// running. It must not export the cluster's keys or change privileges for more than a day.
     fn is_allowed_in_emergency(&self, now: Timestamp) -> bool;
 
-    /// Encodes the objects that approvers rely on. A pending request is void once these bytes change. Their hash is
-    /// stored, so a different encoding needs a new format.
+    /// Encodes the objects that approvers rely on. A pending request is voided if these bytes change. Their hash is
+    /// stored, so changing the encoding requires a new format.
     fn affected_objects(&self, state: &State) -> Decision<Vec<u8>>;
 
-    /// Compares each affected object before and after the command, under the action and subject of its audit event.
-    /// The site policy, approvers and the audit log all get this. It is stored, so a different result needs a new format.
+    /// Returns a before-and-after diff of each affected object, labelled with the action and subject of its audit
+    /// event. The diff is passed to the site policy, approvers and the audit log. It is stored, so changing the result
+    /// requires a new format.
     fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
 
-    /// Describes every field of the command to approvers. A request without a text cannot be approved.
+    /// Describes every field of the command for approvers. If this returns `None`, the request cannot be approved.
     fn approver_text(&self) -> Option<Vec<String>>;
 }
 
@@ -203,7 +207,8 @@ commands! {
     ChangeWitnesses, RecordCosignatures,
 }
 
-/// Returns the part of a command's description that approvals and the site policy use, unless it is exempt.
+/// Returns the part of a command's description that is used by approvals and the site policy, or `None` if the command
+/// is exempt.
 pub(crate) fn reviewed(body: &Body) -> Option<&dyn ReviewedCommand> {
     match described(body).rules().review {
         Review::Exempt => None,
@@ -211,8 +216,8 @@ pub(crate) fn reviewed(body: &Body) -> Option<&dyn ReviewedCommand> {
     }
 }
 
-/// Returns true if this build understands the command. A server must stop at an unknown command, because other servers
-/// may apply it.
+/// Returns true if this build supports the command. A server must halt on an unknown command, because other servers may
+/// apply it.
 #[must_use]
 pub fn is_known_command(command: &Command) -> bool {
     let is_known = match &command.body {
@@ -228,9 +233,9 @@ pub fn min_format(actor: &Actor, body: &Body) -> u32 {
     described(body).rules().min_format.max(actor_format(actor))
 }
 
-/// Returns the first format that has the actor's kind and every field that it sets.
+/// Returns the earliest format that supports the actor's kind and every field that the actor sets.
 fn actor_format(actor: &Actor) -> u32 {
-    // Every field is named, so that a new one does not compile until it has a format.
+    // Destructure exhaustively, so that adding a field is a compile error until it is assigned a format.
     let Actor {
         kind: _,
         spiffe_id: _,
@@ -276,7 +281,7 @@ pub fn accepts_admin_svid(body: &Body) -> bool {
     described(body).rules().senders.contains(&Sender::Admin)
 }
 
-/// Returns what a restore does if it loses this command.
+/// Returns how a restore handles this command if the command was lost.
 #[must_use]
 pub fn after_restore(body: &Body) -> AfterRestore {
     described(body).rules().after_restore
@@ -286,8 +291,8 @@ impl State {
     /// Checks that the actor may send this kind of command, and that the cluster's format allows it.
     pub(crate) fn check_rules(&self, context: &ApplyContext<'_>, body: &Body) -> Decision<()> {
         let rules = described(body).rules();
-        // Logs of earlier formats can hold premature commands, which must be refused as they were then. The rules of
-        // those commands check the format themselves.
+        // Logs written in earlier formats can contain commands that their format did not support yet. These must be
+        // rejected exactly as they originally were, so their rules check the format themselves.
         let min_format = rules.min_format.max(actor_format(context.actor));
         if min_format >= FORMAT_GUARDS {
             self.check_format(min_format)?;

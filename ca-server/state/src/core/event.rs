@@ -1,6 +1,7 @@
 //! The [`Event`]s that commands emit, and the bounded history from which streams resume.
 //!
-//! Positions never decrease. A reader gets every event after its [`StatePosition`], or learns that some were dropped.
+//! Positions never decrease. A reader either receives every event after its [`StatePosition`] or is notified that some
+//! events were dropped.
 
 use std::collections::VecDeque;
 
@@ -9,24 +10,25 @@ use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
 
-/// How many events are remembered. An agent that was away for longer gets everything again, which costs about as
-/// much.
+/// Number of events retained. An agent that falls further behind receives a full update, which costs about the same as
+/// replaying the events.
 pub const EVENTS_MAX: usize = 16_384;
 
-/// Bits of a position's sequence below the epoch, as in the sequence of a bundle.
+/// Number of low-order bits below the epoch in a position's sequence number. Bundle sequence numbers use the same
+/// layout.
 const INDEX_BITS: u32 = 40;
 
-/// A point in the history of the replicated state; compared epoch first.
+/// A point in the history of the replicated state. Positions are ordered by epoch, then by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StatePosition {
     /// Rises at each restore.
     pub epoch: u64,
-    /// Number of the command in the log; blank and membership entries have none.
+    /// The command's number in the log. Blank and membership entries are not numbered.
     pub index: u64,
 }
 
 impl StatePosition {
-    /// The same as one number, for storage. It rises as positions do.
+    /// Encodes the position as a single number for storage. The encoding preserves order.
     #[must_use]
     pub fn to_sequence_number(self) -> u64 {
         (self.epoch << INDEX_BITS).saturating_add(self.index)
@@ -50,11 +52,11 @@ pub enum Event {
         parent: SpiffeId,
         /// Its identity until now.
         spiffe_id: SpiffeId,
-        /// Its selectors until now; with the servers' ID as parent they say
-        /// which nodes the alias covered.
+        /// The entry's previous selectors. If the parent is the servers' ID, they identify the nodes that the alias
+        /// covered.
         selectors: Selectors,
     },
-    /// The trust bundle has another content and a higher sequence.
+    /// The trust bundle's contents changed and its sequence number increased.
     BundleChanged,
     /// An agent attested, attested again or resumed.
     AgentChanged(SpiffeId),
@@ -67,7 +69,7 @@ pub enum Event {
         /// Id of the authority.
         id: String,
     },
-    /// An authority was tainted: a denial, SVIDs under it are to be replaced.
+    /// An authority was tainted. This is a denial, and the SVIDs that it signed must be replaced.
     AuthorityTainted {
         /// Id of the authority.
         id: String,
@@ -80,13 +82,14 @@ pub enum Event {
     SettingsChanged,
     /// A checkpoint of the audit log was accepted.
     CheckpointSigned,
-    /// Another trust domain has another bundle, or none any more.
+    /// A federated trust domain's bundle was updated or removed.
     FederatedBundleChanged(TrustDomain),
-    /// Something other than an entry or an agent changed which identities lead to a role, such as a grant.
+    /// The set of identities that can obtain a role changed for a reason other than an entry or agent change, such as a
+    /// grant.
     PrivilegesChanged,
 }
 
-/// Events after the asked position are no longer all remembered: send everything.
+/// Some events after the requested position have been dropped, so a full update must be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("events since that position are no longer retained")]
 pub struct EventsDropped;
@@ -116,7 +119,7 @@ impl<T> History<T> {
         }
     }
 
-    /// Appends an item. Returns the oldest one and its number, if it had to be dropped.
+    /// Appends an item. If this evicts the oldest item, returns that item and its number.
     pub(crate) fn push(&mut self, position: StatePosition, item: T) -> Option<(u64, T)> {
         let mut dropped = None;
         if self.items.len() >= EVENTS_MAX
@@ -135,7 +138,7 @@ impl<T> History<T> {
         self.items.get(offset).map(|(_, item)| item)
     }
 
-    /// The last item that was pushed at or before `position`, if it is still remembered.
+    /// Returns the last item pushed at or before `position`, if it is still retained.
     pub(crate) fn last_until(&self, position: StatePosition) -> Option<&T> {
         let count = self.items.partition_point(|(at, _)| *at <= position);
         self.items.get(count.checked_sub(1)?).map(|(_, item)| item)

@@ -1,4 +1,5 @@
-//! Raises the format that all servers write and decide by. It is never lowered.
+//! Upgrades the cluster format, which determines what servers write and how they apply commands. The format is never
+//! downgraded.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};

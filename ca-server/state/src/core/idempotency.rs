@@ -1,8 +1,8 @@
 //! Stores command results so that a retried request gets its original result.
 //!
 //! An idempotency key belongs to exactly one request. Results are kept for 24 h, up to [`RESULTS_MAX`] results and
-//! [`RESULT_BYTES_MAX`] bytes, and the oldest are evicted first. Issuance does not use this, because its retries are
-//! new intents.
+//! [`RESULT_BYTES_MAX`] bytes, and the oldest are evicted first. Issuance does not use idempotency keys, because each
+//! retry is a new intent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Predicts whether the state would refuse a command, without proposing it.
 //!
-//! The checks are those of `apply()`, but they change nothing and append no leaf. The local state may lag, so a refusal
-//! is final only after a read index. `ca_server::request::denials` counts these refusals.
+//! The checks are the same as in `apply()`, but they do not modify the state or append audit events. The local state
+//! may be stale, so a refusal is only final after a read index. `ca_server::request::denials` counts these refusals.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -14,8 +14,8 @@ use crate::agents::join_token_hash;
 use crate::core::refusals::expand_refusal_reasons;
 
 impl State {
-    /// Returns the result that `apply()` would currently give for a command that an untrusted caller can trigger. Other
-    /// commands pass unchecked and go through the log, which records each refusal.
+    /// Returns the result that `apply()` would currently produce for a command that an untrusted caller can trigger.
+    /// Other commands are not checked here and go through the log, which records each refusal.
     #[must_use]
     pub fn precheck_command(&self, actor: &Actor, body: &Body, now: Timestamp) -> CommandResult {
         let is_looked_at = match actor.kind() {

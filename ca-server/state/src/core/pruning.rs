@@ -10,7 +10,8 @@ use crate::core::command::{Needs, ReplicatedCommand, Review, Rules, Sender};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
 
-/// Maximum number of entries per pruning, because each appends a leaf. The next pruning removes the rest.
+/// Maximum number of entries pruned per run, since each entry appends an audit event. Any remaining entries are pruned
+/// in the next run.
 const PRUNED_ENTRIES_MAX: usize = 1_000;
 
 impl State {

@@ -1,7 +1,7 @@
 //! Encodes and decodes snapshots of the whole state.
 //!
-//! A decoded state, including its rebuilt indexes, equals the original and behaves identically from then on. Decoding
-//! validates the snapshot. `mintmark_consensus` stores and transfers snapshots.
+//! A decoded state, including its rebuilt indexes, is equal to the original and behaves identically. Decoding validates
+//! the snapshot. `mintmark_consensus` stores and transfers snapshots.
 
 use std::mem::take;
 
@@ -201,7 +201,7 @@ impl State {
             .collect()
     }
 
-    /// Consumes the messages, so that each one's memory is freed for the next entry.
+    /// Consumes the messages, so that the memory of each message can be reused for the next entry.
     fn restore_entries(&mut self, entries: Vec<Entry>) -> Result<(), SnapshotError> {
         for wire in entries {
             let entry = RegistrationEntry::try_from(&wire);
@@ -277,7 +277,7 @@ impl State {
                 _ => return Err(SnapshotError::InvalidRecord("tree root")),
             }
         }
-        // Every command records the tree's resulting root, so the last recorded root must be the current one.
+        // Every command records the resulting tree root, so the last recorded root must match the current root.
         let tree = (self.audit.frontier.size(), self.audit.frontier.root());
         if self
             .audit

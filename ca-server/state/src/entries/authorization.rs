@@ -4,11 +4,11 @@
 //! agent may serve, up to a depth of [`ENTRY_DEPTH_MAX`]. A node alias is an entry whose parent is the servers' ID, and
 //! it covers the nodes that have all its selectors. An expired entry authorizes nothing, even before it is pruned.
 //!
-//! The walk from an agent to its entries, the walk from an entry to its agents and the check of one pair agree, except
-//! that the walk to the agents includes expired entries. Their cost is proportional to the result, not to the number of
-//! entries.
+//! The traversal from an agent to its entries, the traversal from an entry to its agents, and the check for a single
+//! agent and entry all give consistent results, except that the traversal to agents includes expired entries. Their
+//! cost is proportional to the size of the result rather than the total number of entries.
 //!
-//! The assignment of a Kubernetes cluster can deny an entry that the graph reaches (`kubernetes`).
+//! A Kubernetes cluster's assignment can deny an entry even if it is reachable in the graph (`kubernetes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +19,17 @@ use mintmark_identity::spiffe_id::SpiffeId;
 
 use crate::State;
 
-/// Steps from an agent to an entry. Deeper nesting than this is a mistake, and
-/// a bound keeps a cycle or a chain from costing more than it is worth.
+/// Maximum number of steps from an agent to an entry. Deeper nesting indicates a misconfiguration, and the limit bounds
+/// the cost of cycles and long chains.
 pub const ENTRY_DEPTH_MAX: usize = 16;
 
-/// Above this many entries with one SPIFFE ID, walking down from the agent is cheaper than walking up through them.
+/// If more than this many entries share a SPIFFE ID, it is cheaper to traverse down from the agent than up through
+/// those entries.
 const WALK_UP_WIDTH_MAX: usize = 16;
 
 impl State {
-    /// The entries that this agent may serve at `now`, in order of their ids: empty for
-    /// an agent that is unknown or banned.
+    /// Returns the entries that this agent may serve at `now`, in ID order. The list is empty if the agent is unknown
+    /// or banned.
     #[must_use]
     pub fn authorized_entries(&self, agent: &SpiffeId, now: Timestamp) -> Vec<&RegistrationEntry> {
         let Some(node) = self.nodes.get_active(agent) else {
@@ -71,7 +72,8 @@ impl State {
         now: Timestamp,
     ) -> bool {
         let parent = &entry.parent_id;
-        // Thousands of nodes may share one name, and this runs for every SVID.
+        // Avoid walking up from the entry if its parent ID is shared by many nodes. There may be thousands, and this
+        // check runs for every SVID.
         let is_under_common_name = || {
             self.entries.count_with_spiffe_id(parent) > WALK_UP_WIDTH_MAX
                 && self.entry_graph().parents_of(agent, now).contains(parent)
@@ -81,7 +83,8 @@ impl State {
             && (is_under_common_name() || self.is_entry_under_agent(agent, entry, Some(now)))
     }
 
-    /// Whether an entry is under this agent by links that are live at this time, or by any.
+    /// Returns true if the entry is a descendant of this agent. If a time is given, only links that are live at that
+    /// time are followed.
     pub(crate) fn is_entry_under_agent(
         &self,
         agent: &SpiffeId,
@@ -92,7 +95,7 @@ impl State {
         node.is_some_and(|node| self.is_entry_under_node(agent, &node.selectors, entry, live_at))
     }
 
-    /// The same for the node of this agent, whether the agent runs or not.
+    /// Returns true if the entry is a descendant of this agent's node, regardless of whether the agent is running.
     pub(crate) fn is_entry_under_node(
         &self,
         agent: &SpiffeId,
@@ -109,10 +112,9 @@ impl State {
         })
     }
 
-    /// The agents that may serve what stands directly under this parent.
-    /// `selectors` count when the parent is the servers' ID: an alias concerns
-    /// the agents whose nodes have all of them. Give it the parts of an entry,
-    /// or of a removed one, to learn whom the change concerns.
+    /// Returns the agents that may serve the direct children of this parent. If the parent is the servers' ID, the
+    /// entry is a node alias and applies to agents whose nodes have all of `selectors`. Pass the fields of a current or
+    /// removed entry to find the agents affected by a change.
     #[must_use]
     pub fn agents_that_may_serve(
         &self,
@@ -137,8 +139,8 @@ impl State {
         agents
     }
 
-    /// The identities that stand directly under an agent: what its node is called, and what it
-    /// serves by its own name.
+    /// Returns the SPIFFE IDs of an agent's direct children: its node's aliases, and the entries that have the agent's
+    /// own ID as their parent.
     pub fn ids_directly_under(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
         let node = self.nodes.get(agent).into_iter();
         let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
@@ -146,7 +148,7 @@ impl State {
         entries.map(|entry| &entry.spiffe_id)
     }
 
-    /// The names of an agent's node in entries, which stay when the agent attests again.
+    /// Returns the IDs by which entries refer to an agent's node. These do not change when the agent re-attests.
     pub fn node_ids(&self, agent: &SpiffeId) -> impl Iterator<Item = &SpiffeId> {
         let node = self.nodes.get(agent).into_iter();
         let aliases = node.flat_map(|node| self.aliases_of(&node.selectors));
@@ -165,15 +167,15 @@ impl State {
             .filter(|alias| alias.matches(selectors))
     }
 
-    /// Visits a parent ID and those above it, nearest first and each once, over entries that are live at
-    /// this time or over all, until `visit` says that it has enough; returns whether it did.
+    /// Visits a parent ID and its ancestors once each, nearest first, until `visit` returns true. Returns true if it
+    /// stopped early. If a time is given, only entries that are live at that time are followed.
     fn walk_up(
         &self,
         from: &SpiffeId,
         at: Option<Timestamp>,
         mut visit: impl FnMut(&SpiffeId) -> bool,
     ) -> bool {
-        // Most walks end here, and there are three for each SVID.
+        // Fast path: most traversals end here, and each SVID requires three traversals.
         if visit(from) {
             return true;
         }

@@ -1,8 +1,8 @@
 //! Recent changes to entries and agents, each with the value that it replaced.
 //!
 //! The log lets [`EntryGraph`](super::entry_graph::EntryGraph) read the state as it was at an earlier position. It is
-//! indexed, so a reader pays for the changes that concern it and not for all of them. It is local to the process: it
-//! is not in snapshots, and `apply()` never decides by it.
+//! indexed, so the cost of a read depends only on the relevant changes. It is local to the process, is not included in
+//! snapshots, and never affects the outcome of `apply()`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub enum Change {
         /// `None` if it was deleted.
         parent_after: Option<SpiffeId>,
     },
-    /// An agent joined, was banned or evicted, or attested with other selectors.
+    /// An agent joined, was banned or evicted, or re-attested with different selectors.
     Agent {
         /// The agent.
         id: SpiffeId,
@@ -95,7 +95,7 @@ pub struct AgentSvidUpdate {
 pub struct ChangeLog {
     changes: History<Change>,
     index: BTreeSet<(ChangeKey, u64)>,
-    /// Kept apart, so that routine renewals do not displace the changes from which agents resume.
+    /// Stored separately, so that routine renewals do not evict the changes that agents need in order to resume.
     svid_updates: History<AgentSvidUpdate>,
 }
 
@@ -126,7 +126,7 @@ impl ChangeLog {
     /// The changes after a position, oldest first.
     ///
     /// # Errors
-    /// [`EventsDropped`] if the log no longer reaches back to that position.
+    /// Returns [`EventsDropped`] if the position is older than the retained history.
     pub fn changes_since(
         &self,
         after: StatePosition,
@@ -134,7 +134,7 @@ impl ChangeLog {
         Ok(self.changes.since(after)?.map(|(_, change)| change))
     }
 
-    /// The changes with this key from number `first` on, oldest first.
+    /// Returns the changes with this key, starting at number `first`, oldest first.
     pub(crate) fn with_key(
         &self,
         key: ChangeKey,
@@ -147,7 +147,7 @@ impl ChangeLog {
     /// The changes to agents' SVIDs after a position, oldest first.
     ///
     /// # Errors
-    /// [`EventsDropped`] if the log no longer reaches back to that position.
+    /// Returns [`EventsDropped`] if the position is older than the retained history.
     pub fn svid_updates_since(
         &self,
         after: StatePosition,
@@ -190,7 +190,7 @@ impl State {
         }
     }
 
-    /// Makes the agent's next update a complete one, as if it had left and joined again.
+    /// Forces a full update for the agent, as if it had left and rejoined.
     pub(crate) fn log_agent_reset(&mut self, id: &SpiffeId) {
         self.log_agent_change(id, None);
         let change = Change::Agent {
@@ -200,7 +200,7 @@ impl State {
         self.change_log.push(self.position(), change);
     }
 
-    /// Call when the agent's serials change, before its record gets a later expiry.
+    /// Call this when the agent's serial numbers change, before extending the expiry in its record.
     pub(crate) fn log_agent_svid_update(&mut self, agent: &SpiffeId) {
         let update = AgentSvidUpdate {
             agent: agent.clone(),

@@ -1,8 +1,8 @@
-//! The graph of agents, node aliases and parent entries, now or at a recent position.
+//! The graph of agents, node aliases and parent entries, either in the current state or at a recent position.
 //!
-//! An agent's entries are the unexpired children of its *parents*: its own ID, its node aliases, and the SPIFFE IDs of
-//! its entries that have children. The walks here visit only parents, so their cost does not depend on the number of
-//! workload entries. They follow the rule in `authorization`.
+//! An agent's entries are the unexpired children of its *parents*, which are its own ID, its node aliases, and the
+//! SPIFFE IDs of its entries that have children. Traversals in this module visit only parents, so their cost does not
+//! depend on the number of workload entries. They follow the rule in `authorization`.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::entries::change_log::{Change, ChangeKey};
 #[derive(Debug, Clone, Copy)]
 pub struct EntryGraph<'a> {
     state: &'a State,
-    /// Number of the first change that is undone; `None` for the current graph.
+    /// The number of the first change to undo, or `None` for the current graph.
     first_undone: Option<u64>,
 }
 
@@ -37,7 +37,7 @@ impl State {
     /// The graph as it was at `position`.
     ///
     /// # Errors
-    /// [`EventsDropped`] if the log no longer reaches back to that position.
+    /// Returns [`EventsDropped`] if the position is older than the retained history.
     pub fn entry_graph_at(&self, position: StatePosition) -> Result<EntryGraph<'_>, EventsDropped> {
         let changes = self.change_log.changes();
         let first = changes.first_number_after(position)?;
@@ -72,8 +72,8 @@ impl<'a> EntryGraph<'a> {
         parents
     }
 
-    /// The active agents from which a path leads to `parent`, ignoring expiry and depth. An agent may be repeated.
-    /// The iterator is lazy: taking two of 10,000 agents costs two steps.
+    /// Returns the active agents from which `parent` is reachable, ignoring expiry and depth. An agent may appear more
+    /// than once. The iterator is lazy, so taking two of 10,000 agents costs only two steps.
     pub fn agents_under(self, parent: &'a SpiffeId) -> impl Iterator<Item = &'a SpiffeId> {
         let mut own = self.selectors_of(parent).map(|_| parent);
         let mut seen = BTreeSet::from([parent]);
@@ -131,7 +131,7 @@ impl<'a> EntryGraph<'a> {
         aliases.filter(|alias| alias.matches(selectors))
     }
 
-    /// The children of `parent` that have children themselves, and possibly some that do not.
+    /// Returns the children of `parent` that have children of their own. The result may include false positives.
     pub fn links_under(self, parent: &'a SpiffeId) -> impl Iterator<Item = &'a RegistrationEntry> {
         let current = self.state.entries.links_under(parent);
         self.rewind(current, ChangeKey::Parent(parent.clone()))
@@ -147,7 +147,7 @@ impl<'a> EntryGraph<'a> {
         }
     }
 
-    /// The entries that have entered, left or changed under `parent` since this graph's position.
+    /// Returns the children of `parent` that have been added, removed or changed since this graph's position.
     pub fn changed_under(self, parent: &SpiffeId) -> impl Iterator<Item = &'a EntryId> + use<'a> {
         let changes = self.undone(ChangeKey::Parent(parent.clone()));
         changes.filter_map(|(_, change)| match change {
@@ -156,7 +156,7 @@ impl<'a> EntryGraph<'a> {
         })
     }
 
-    /// Whether the agent was unknown or banned at this graph's position or at a later one.
+    /// Returns true if the agent was unknown or banned at any point since this graph's position.
     #[must_use]
     pub fn has_rejoined(self, agent: &SpiffeId) -> bool {
         self.undone(ChangeKey::Agent(agent.clone()))
@@ -185,7 +185,8 @@ impl<'a> EntryGraph<'a> {
         }
     }
 
-    /// Exact for the current graph. For an earlier one, also true if the children came later.
+    /// The result is exact for the current graph. For an earlier graph, it is also true if the children were added
+    /// later.
     #[must_use]
     pub fn may_have_children(self, id: &SpiffeId) -> bool {
         self.state.entries.child_count(id) > 0 || self.changed_under(id).next().is_some()
@@ -196,7 +197,7 @@ impl<'a> EntryGraph<'a> {
         self.rewind(current, ChangeKey::Identity(id.clone()))
     }
 
-    /// Turns a lookup in the current state into the same lookup in this graph.
+    /// Converts the result of a lookup in the current state to the result at this graph's position.
     fn rewind(
         self,
         current: impl Iterator<Item = &'a RegistrationEntry>,

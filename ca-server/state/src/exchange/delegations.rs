@@ -1,11 +1,12 @@
-//! Delegations, with which a user lets a workload obtain tokens on their behalf for one service and a limited time.
+//! Delegations, which allow a workload to obtain tokens on a user's behalf for a single service and a limited time.
 //!
-//! Only the user can create a delegation, and only to a workload within the scope of one of their roles. It ends with
-//! that role or with their session. A restore ends all sessions, so it cannot revive an ended delegation.
+//! Only the user can create a delegation, and only to a workload within the scope of one of their roles. The delegation
+//! ends when the user loses that role or their session ends. A restore ends all sessions, so it cannot revive a
+//! delegation.
 //!
-//! From format 7 a delegation is bound to entries, because anyone who may register workloads in the scope can create
-//! another entry with the same SPIFFE ID. An entry that is deleted or moved loses its delegations, and `privilege` guards
-//! the entries above it. `issuance` authorizes the workload's own identity.
+//! Since format 7, a delegation is bound to specific entries, because anyone who may register workloads in the scope
+//! could create another entry with the same SPIFFE ID. Deleting or moving an entry removes its delegations, and
+//! `privilege` protects the entry's ancestors. `issuance` authorizes the workload's own identity.
 
 mod commands;
 
@@ -50,7 +51,7 @@ struct Delegation {
     until: Timestamp,
     /// The start of the user's session.
     signed_in_at: Timestamp,
-    /// The entries whose workloads get tokens. Empty before format 7, in which any entry for `program` does.
+    /// The entries whose workloads can obtain tokens. Empty before format 7, where any entry for `program` qualifies.
     entry_ids: BTreeSet<EntryId>,
 }
 
@@ -213,7 +214,7 @@ impl State {
         })
     }
 
-    /// Returns the entries that the user named, or else the default ones.
+    /// Returns the entries that the user specified, or the default entries otherwise.
     fn entries_to_bind(
         &self,
         context: &ApplyContext<'_>,
@@ -223,7 +224,7 @@ impl State {
         if self.format_version() < FORMAT_GUARDS {
             return Ok(BTreeSet::new());
         }
-        // The parent may be outside the user's scope, as with a node name that all teams share.
+        // The parent may be outside the user's scope, for example if it is a node name shared by all teams.
         let is_eligible =
             |entry: &RegistrationEntry| entry.spiffe_id == *program && entry.is_live(context.now);
         let find = |id: &String| {
@@ -247,8 +248,8 @@ impl State {
         }
     }
 
-    /// Returns the program's eligible entries. Any developer in the scope can add a temporary entry in advance, so those
-    /// count only if the program has no others.
+    /// Returns the workload's eligible entries. Temporary entries are only included if there are no others, because any
+    /// developer in the scope could have created one in advance.
     fn default_entries(
         &self,
         program: &SpiffeId,
@@ -265,7 +266,8 @@ impl State {
         chosen.map(|entry| entry.id.clone()).collect()
     }
 
-    /// Binds the delegations of earlier formats as if they were created now, and ends those without an entry or a role.
+    /// Binds delegations from earlier formats to entries as if they had just been created, and removes any that have no
+    /// entry or role.
     pub(crate) fn bind_delegations_to_entries(&mut self, now: Timestamp) {
         for id in self.delegations.people() {
             for mut one in self.delegations.take(&id) {
@@ -278,7 +280,7 @@ impl State {
         self.end_delegations_without_role(now);
     }
 
-    /// Removes an entry from all delegations, and ends those that have no other.
+    /// Removes an entry from all delegations, and deletes any delegation that has no entries left.
     pub(crate) fn unbind_delegations(&mut self, entry: &EntryId) {
         let people: Vec<_> = self.delegations.by_entry.get(entry).copied().collect();
         for id in people {
@@ -291,7 +293,8 @@ impl State {
         }
     }
 
-    /// Ends the delegations that no role of their user covers, so that a later role does not revive them.
+    /// Removes delegations that are no longer covered by any of the user's roles, so that granting a role later does
+    /// not revive them.
     pub(crate) fn end_delegations_without_role(&mut self, now: Timestamp) {
         for id in self.delegations.people() {
             self.end_own_delegations_without_role(&id, now);
@@ -431,7 +434,7 @@ impl State {
         people.filter(move |id| self.live_delegations(id).any(|one| one.program == *program))
     }
 
-    /// The user's delegations that were live at the last command.
+    /// Returns the user's delegations that were live as of the last command.
     fn live_delegations(&self, id: &OperatorId) -> impl Iterator<Item = &Delegation> {
         let person = self.operators.get(id);
         let own = self.delegations.of_operator(id).iter();

@@ -1,8 +1,8 @@
 //! Exchanges external tokens, such as those of CI systems, for SVIDs.
 //!
-//! A token can be exchanged once across all servers, for one key and one entry, and is recorded until it expires. After
-//! a restore, any token that may have been exchanged in the lost period is rejected. `ca-server` verifies tokens, and
-//! the rules for entries are in `mintmark_governance::token_issuer`.
+//! A token can be exchanged only once across all servers, for a single key and entry, and is recorded until it expires.
+//! After a restore, any token that may have been exchanged during the lost period is rejected. `ca-server` verifies
+//! tokens, and the rules for entries are in `mintmark_governance::token_issuer`.
 
 mod commands;
 
@@ -34,7 +34,7 @@ pub const TOKEN_ISSUERS_MAX: usize = 64;
 pub const SPENT_TOKENS_MAX: usize = 100_000;
 /// Maximum lifetime of an accepted token, which bounds how long it must be recorded.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
-/// Maximum TTL of an SVID obtained with a token. Renewing it takes a new token.
+/// Maximum TTL of an SVID obtained with a token. Renewing the SVID requires a new token.
 pub const EXCHANGED_SVID_TTL_MAX: Duration = Duration::from_hours(1);
 /// How long an exchanged token can still obtain SVIDs for the same key, in case a response was lost.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(60);
@@ -281,11 +281,11 @@ impl State {
         }))
     }
 
-    /// Checks a token's dates and returns until when it must be recorded.
+    /// Validates a token's timestamps, and returns the time until which the token must be remembered.
     fn check_token_dates(&self, body: &ExchangeToken, now: Timestamp) -> Decision<Timestamp> {
         let issued = Timestamp::from_unix_millis(body.issued_at_ms);
         let expires = Timestamp::from_unix_millis(body.expires_at_ms);
-        // Allow for the leeway with which servers accept an expired token, and for their clock skew.
+        // Allow for the servers' expiry leeway and for clock skew between them.
         let until = expires.saturating_add(ID_TOKEN_LEEWAY.saturating_mul(2));
         if until <= now {
             return Err(CommandRefusal::invalid("the token has expired"));
@@ -394,7 +394,7 @@ impl State {
 
     /// Returns the entries that match a token from this issuer with these selectors.
     ///
-    /// This is not part of `apply()`, so the current rules hold in every format.
+    /// This is not part of `apply()`, so the current rules apply regardless of the cluster format.
     #[must_use]
     pub fn entries_for_token(
         &self,

@@ -72,7 +72,7 @@ impl ReviewedCommand for PutFederation {
         };
         let old_endpoint = known.and_then(|old| old.endpoint.as_ref());
         let before = known.map(|old| {
-            // A refresh must not void a request that leaves the bundle alone.
+            // A bundle refresh must not void a request that does not modify the bundle.
             let bundle: &[u8] = if self.bundle.is_empty() {
                 &[]
             } else {

@@ -1,13 +1,14 @@
-//! Short hashes of a partner's authorities for audit leaves, which have no room for the bundle itself.
+//! Truncated hashes of a partner's authorities, for use in audit events, which are too small to hold the bundle itself.
 //!
-//! They tell a restore which authorities of its older bundle the partner has removed since.
+//! A restore uses these hashes to determine which authorities the partner has removed since the backup was taken.
 
 use mintmark_identity::bundle::{Bundle, BundleCertificate, JwtAuthority};
 use sha2::{Digest as _, Sha256};
 
-/// A restore drops the authorities beyond this number until the next fetch.
+/// Maximum number of hashes per audit event. After a restore, any further authorities are dropped until the next fetch.
 const HASHES_MAX: usize = 16;
-/// Keeping a removed authority would take a second preimage of this length.
+/// Length of each truncated hash. To keep a removed authority trusted, an attacker would need a second preimage for a
+/// hash of this length.
 const HASH_LENGTH: usize = 8;
 
 fn short_hash(parts: &[&[u8]]) -> Vec<u8> {
@@ -27,8 +28,8 @@ fn key_hash(kind: &[u8], authority: &JwtAuthority) -> Vec<u8> {
     short_hash(&[kind, kid, authority.public_key_spki()])
 }
 
-/// Returns the hashes of the bundle's first authorities. X.509 authorities come first, because they authenticate the
-/// endpoint from which the others can be fetched again.
+/// Returns the hashes of the first authorities in the bundle. X.509 authorities come first, because they are needed to
+/// authenticate the endpoint, from which the remaining authorities can be refetched.
 pub(crate) fn authority_hashes(bundle: &Bundle) -> Vec<Vec<u8>> {
     let x509 = bundle.x509.iter().map(certificate_hash);
     let jwt = bundle.jwt.iter().map(|one| key_hash(b"jwt", one));
@@ -36,7 +37,7 @@ pub(crate) fn authority_hashes(bundle: &Bundle) -> Vec<Vec<u8>> {
     x509.chain(jwt).chain(wit).take(HASHES_MAX).collect()
 }
 
-/// Returns the bundle with only the authorities that have one of these hashes.
+/// Filters the bundle to the authorities whose hash is in `hashes`.
 #[must_use]
 pub fn with_authorities_among(bundle: &Bundle, hashes: &[Vec<u8>]) -> Bundle {
     let mut kept = bundle.clone();

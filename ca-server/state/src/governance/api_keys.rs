@@ -1,7 +1,8 @@
 //! Creates, rotates and revokes the API keys that tools sign in with.
 //!
-//! Revoking a key also removes its operator, so existing sessions lose their roles. Signing in under a key's ID
-//! requires that key. The rules for a single key are in `mintmark_governance::api_key`, and `ca-server` verifies secrets.
+//! Revoking a key also removes its operator, so existing sessions lose their roles. Signing in with a key's ID requires
+//! possession of that key. The rules for a single key are in `mintmark_governance::api_key`, and `ca-server` verifies
+//! secrets.
 
 mod commands;
 
@@ -28,12 +29,12 @@ pub fn api_key_selector(id: &OperatorId) -> Option<Selector> {
     Selector::new(API_KEY_SELECTOR_KIND, format!("id:{id}")).ok()
 }
 
-/// Returns the selector that every sign-in with an API key has.
+/// Returns the selector that is common to all API key sign-ins.
 pub(crate) fn api_key_flow_selector() -> Option<Selector> {
     Selector::new("flow", "key").ok()
 }
 
-/// Returns all selectors that a sign-in with this key proves. The privilege model matches grants against the same set.
+/// Returns all selectors produced by a sign-in with this key. The privilege model matches grants against the same set.
 #[must_use]
 pub fn api_key_sign_in_selectors(id: &OperatorId) -> Selectors {
     let own = api_key_selector(id).into_iter();
@@ -118,7 +119,7 @@ impl State {
         }
     }
 
-    /// Checks a sign-in that involves an API key: the key must still be valid, and the session must not outlast it.
+    /// Validates a sign-in with an API key. The key must still be valid, and the session must not outlive it.
     pub(crate) fn check_api_key_use(&self, operator: &Operator, now: Timestamp) -> Decision<()> {
         let shown = operator.selectors.iter();
         let mut shown = shown.filter(|selector| selector.kind() == API_KEY_SELECTOR_KIND);

@@ -1,10 +1,10 @@
 //! The approval rule and the requests for critical actions.
 //!
-//! Without a rule, no action needs approval. A rule requires at least one approval or a delay, so that a remote
-//! operator cannot perform a critical action immediately. Requests do not carry over into a new epoch.
+//! If no approval rule is set, no action requires approval. A rule requires at least one approval or a delay, so that a
+//! remote operator cannot perform a critical action immediately. Requests do not carry over into a new epoch.
 //!
-//! `critical` decides which commands need approval, `requests` opens requests, `signatures` checks approvals, and `execution` carries
-//! out approved actions. `review` computes what they change, and `text` renders it.
+//! `critical` determines which commands require approval, `requests` opens requests, `signatures` checks approvals, and
+//! `execution` runs approved actions. `review` computes an action's changes, and `text` renders them.
 
 mod allowed;
 mod authenticators;
@@ -54,11 +54,11 @@ use crate::core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
 /// Maximum number of approvals that a rule can require.
 pub const APPROVALS_MAX: u32 = 5;
-/// The allowed delay of a rule without approvals. A shorter one leaves no time to intervene, and a longer one is
-/// impractical.
+/// The allowed range for the delay of a rule that requires no approvals. A shorter delay leaves no time to intervene,
+/// and a longer delay is impractical.
 pub const APPROVAL_DELAY_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_mins(1)..=Duration::from_hours(24);
-/// How long a request can be approved. If the rule has a delay, this starts when the delay ends.
+/// How long a request remains open for approval. If the rule has a delay, this period starts after the delay.
 pub const REQUEST_TTL: Duration = Duration::from_hours(8);
 /// The time within which another operator must confirm an emergency action.
 pub const EMERGENCY_CONFIRMATION_TIMEOUT: Duration = Duration::from_hours(24);
@@ -130,7 +130,7 @@ impl Approvals {
         self.new_holders.remove(id);
     }
 
-    /// Returns since when the grant's current holders have held it.
+    /// Returns the time since which the grant has had its current holders.
     fn held_since(&self, grant: &Grant) -> Timestamp {
         self.new_holders
             .get(&grant.id)
@@ -138,11 +138,12 @@ impl Approvals {
             .unwrap_or(grant.created_at)
     }
 
-    /// Returns true if an unconfirmed emergency created or extended the grant, so that it cannot approve `request`.
+    /// Returns true if the grant was created or extended by an unconfirmed emergency action, in which case it cannot be
+    /// used to approve `request`.
     fn is_unconfirmed(&self, grant: &Grant, request: &ActionRequest) -> bool {
         let since = self.held_since(grant).unix_millis();
-        // An emergency is confirmed with the grants as they were before it. Otherwise an emergency that extends the
-        // approvers' only grant could never be confirmed.
+        // Confirmations are checked against the grants as they were before the emergency action. Otherwise, an
+        // emergency action that extends the approvers' only grant could never be confirmed.
         let before = match request.confirm_by_ms {
             0 => i64::MAX,
             _ => request.opened_at_ms,
@@ -180,7 +181,7 @@ impl Approvals {
         }
     }
 
-    /// Voids the pending requests of `party`, and removes its approvals from the others.
+    /// Voids the pending requests of `party`, and removes its approvals from all other requests.
     fn void_those_of(&mut self, party: &str, now: Timestamp) {
         for request in self.requests.values_mut().filter(|one| is_pending(one)) {
             request.approvals.retain(|one| one.operator != party);
@@ -203,7 +204,7 @@ fn decode_holders(wire: &pb::NewHolders) -> Option<(GrantId, Timestamp)> {
     Some((wire.grant.parse().ok()?, since))
 }
 
-/// Returns true if the request can still lead to an action.
+/// Returns true if the request's action can still be executed.
 fn is_pending(request: &ActionRequest) -> bool {
     matches!(request.state(), RequestState::Open | RequestState::Approved)
 }
@@ -390,7 +391,7 @@ impl State {
         self.approvals.requests.values()
     }
 
-    /// Returns the number of unconfirmed emergencies, and how many of those are overdue.
+    /// Returns the number of unconfirmed emergency actions, and how many of them are overdue.
     #[must_use]
     pub fn unconfirmed_and_overdue_emergencies(&self) -> (usize, usize) {
         let waiting = || self.action_requests().filter(|one| one.confirm_by_ms != 0);
@@ -444,7 +445,7 @@ impl State {
     }
 }
 
-/// Encodes an action as requests store it: a command with only its body set.
+/// Encodes an action in the form stored in requests, which is a command with only its body set.
 #[must_use]
 pub fn encode_action(body: Body) -> Vec<u8> {
     let command = Command {
@@ -466,13 +467,13 @@ pub(crate) fn is_remote(actor: &Actor) -> bool {
     matches!(actor.kind(), Kind::Admin | Kind::Operator)
 }
 
-/// Returns true for a user of the identity provider. Tools cannot approve, because the requester might hold their API
-/// key.
+/// Returns true if the operator signed in through the identity provider. Tools cannot approve requests, because the
+/// requester might have the tool's API key.
 fn is_person(operator: &Operator) -> bool {
     operator.session_key_sha256.is_some() && operator.person_selector().is_some()
 }
 
-/// Returns the audit action and subject of an action that is allowed once.
+/// Returns the audit action and subject of a one-time approved action.
 pub(crate) fn audit_action_and_subject(allowed: &AllowOnce) -> (&'static str, &str) {
     match &allowed.action {
         Some(Allowed::Mint(mint)) => ("svid.mint", &mint.spiffe_id),

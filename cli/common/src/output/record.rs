@@ -1,4 +1,4 @@
-//! One description of a result, from which the table, the detail view, JSON and YAML are rendered.
+//! A format-independent description of a result, used to render the table, the detail view, JSON and YAML.
 
 use std::borrow::Cow;
 
@@ -13,8 +13,9 @@ const WORD_BOUNDARIES: [char; 5] = [' ', ',', '\n', '(', ')'];
 
 /// Builds a [`Record`] from lines of the form `KEY: VALUE => OPTIONS;`.
 ///
-/// `KEY` is the name in JSON and YAML, or `_` for a field that only humans see. `VALUE` is anything that implements
-/// `Serialize`, and is borrowed. `OPTIONS` are methods of [`Field`]. Every format keeps the order of the lines.
+/// `KEY` is the field name in JSON and YAML, or `_` for a field that only appears in human-readable output. `VALUE` is
+/// borrowed and can be any type that implements `Serialize`. `OPTIONS` are methods of [`Field`]. Field order is
+/// preserved in all formats.
 ///
 /// ```text
 /// record! {
@@ -61,7 +62,7 @@ impl Record {
         self
     }
 
-    /// Returns the title and cell of each column. The columns of `-o wide` come last.
+    /// Returns the title and cell text of each column. Columns specific to `-o wide` come last.
     pub fn columns(&self, wide: bool) -> impl Iterator<Item = (&'static str, String)> {
         let all = self.0.iter();
         let narrow = all
@@ -185,10 +186,10 @@ enum Naming {
     Entries,
 }
 
-/// A value, and where each format shows it.
+/// A value and its placement in each output format.
 ///
-/// By default, humans see the items of a list separated by commas in a table and by newlines in the detail view, and
-/// `None` as a dash.
+/// By default, human-readable output separates list items with commas in tables and with newlines in the detail view.
+/// `None` is shown as a dash.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Field {
@@ -244,7 +245,7 @@ impl Field {
         self
     }
 
-    /// Puts the keys of the value, a struct or a map, directly into the record's JSON and YAML.
+    /// Flattens the value, which must be a struct or map, into the record's JSON and YAML output.
     pub fn flatten(mut self) -> Self {
         self.key = Key::Flattened;
         self
@@ -274,13 +275,13 @@ impl Field {
         self.label(label)
     }
 
-    /// Sets the text that humans see instead of the value.
+    /// Sets the text shown in place of the value in human-readable output.
     pub fn text(mut self, text: impl Into<String>) -> Self {
         self.text = Some(text.into());
         self
     }
 
-    /// Sets the text that humans see if it would otherwise be empty.
+    /// Sets fallback text for human-readable output, used when the text would otherwise be empty.
     pub fn or(self, text: &str) -> Self {
         if self.to_text("").is_empty() {
             return self.text(text);
@@ -294,7 +295,8 @@ impl Field {
         self
     }
 
-    /// Declares that commands accept a suffix of this ID, so that terminals can shorten the IDs in its row.
+    /// Marks this as an ID that commands accept by suffix, which allows the IDs in its row to be shortened in terminal
+    /// output.
     pub fn short_ids(mut self) -> Self {
         self.has_short_ids = true;
         self

@@ -1,7 +1,7 @@
 //! A serialized value that keeps the order of its keys.
 //!
-//! `serde_json::Value` sorts keys. Its `preserve_order` feature would apply to the whole program, and so change
-//! documents that are signed.
+//! `serde_json::Value` sorts its keys. Enabling the `preserve_order` feature would affect the whole program and change
+//! the serialization of signed documents.
 
 use std::fmt;
 
@@ -37,7 +37,7 @@ impl Value {
         }
     }
 
-    /// Returns the entries of a map, and nothing for other values.
+    /// Returns the entries of a map, or an empty iterator for any other value.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
         let entries = match self {
             Self::Map(entries) => entries.as_slice(),

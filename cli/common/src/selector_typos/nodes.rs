@@ -1,8 +1,8 @@
-//! Detects node selectors that no server produces, so that an alias for them would never match.
+//! Detects node selectors that servers never produce. A node alias that uses such a selector would never match.
 
 use mintmark_runtime::config::closest_word;
 
-/// The selector names of each method. A name with a colon has a fixed second part.
+/// The selector names for each attestation method. In names that contain a colon, the second part is fixed.
 const NAMES: [(&str, &[&str]); 5] = [
     (
         "aws_iid",
@@ -48,7 +48,7 @@ const NAMES: [(&str, &[&str]); 5] = [
     ("tpm", &["pub_hash", "name"]),
 ];
 
-/// Explains why no node of a cloud or with a TPM can have this selector.
+/// Explains why this selector cannot match any cloud or TPM node.
 pub(super) fn describe_problem(text: &str) -> Option<String> {
     let (kind, rest) = text.split_once(':')?;
     let methods = NAMES.map(|(method, _)| method);

@@ -5,8 +5,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{AuthorityKind, AuthorityState};
 use mintmark_state::State;
 
-/// Describes what restoring `backup` means for partners. `is_superseded` is true if an authority that the backup lacks
-/// is known to have become active since.
+/// Describes how restoring `backup` affects federation partners. `is_superseded` is true if an authority that is
+/// missing from the backup is known to have been activated since it was taken.
 pub fn restore_notice(backup: &State, is_superseded: bool, now: Timestamp) -> Option<String> {
     let domains = backup.federated_domains();
     let domains = domains.map(|one| one.trust_domain().as_str());

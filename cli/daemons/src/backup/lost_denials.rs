@@ -1,4 +1,4 @@
-//! Reports and reapplies the denials made after the state from which a cluster is restored.
+//! Reports and reapplies denials that were made after a cluster's restore point.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,12 +22,12 @@ use super::manual_steps::{describe_manual_denials, manual_steps};
 use super::restore_report::restore_failure;
 use super::server_leaves::ServerLeafReader;
 
-/// Flags for reapplying denials made after the state from which a cluster is restored.
+/// Flags for reapplying denials that were made after a cluster's restore point.
 #[derive(Debug, Args)]
 pub struct LostDenialsArgs {
     #[command(flatten)]
     evidence: Evidence,
-    /// Comma-separated kinds of change not to reapply, such as accidental deletions.
+    /// Comma-separated kinds of change to skip when reapplying, such as accidental deletions.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = kinds())]
     skip: Vec<DenialKind>,
     /// Limit --skip to changes made at or after this time, such as 24h, 2027-01-31 or 2027-01-31T18:00:00Z.
@@ -59,12 +59,12 @@ fn kinds() -> impl clap::builder::TypedValueParser<Value = DenialKind> {
 struct DenialGroup {
     kind: &'static str,
     count: usize,
-    /// Like `last`, `None` without a copy of the audit log.
+    /// `None` if there is no copy of the audit log. The same applies to `last`.
     first: Option<String>,
     last: Option<String>,
     /// `yes`, `no` or `by hand`.
     applied: &'static str,
-    /// Those that cannot be reapplied exactly.
+    /// Denials that cannot be reapplied exactly.
     by_hand: Vec<Record>,
 }
 
@@ -109,7 +109,8 @@ impl LostDenialsArgs {
         self.dry_run
     }
 
-    /// Returns the error, or only warns in a dry run so that the counts can be previewed while the cluster is running.
+    /// Returns the error. In a dry run, prints a warning instead, so that the counts can be previewed while the cluster
+    /// is running.
     pub fn refuse_unless_dry_run(&self, error: Failure) -> Result<(), Failure> {
         if !self.dry_run {
             return Err(error);
@@ -122,8 +123,8 @@ impl LostDenialsArgs {
         Ok(())
     }
 
-    /// Reads the copy of the log, if given. The first `known_leaf_count` leaves are already known, and
-    /// `last_known_leaves` contains some of them.
+    /// Reads the audit log copy, if one was given. The first `known_leaf_count` leaves are already known, and
+    /// `last_known_leaves` contains a subset of them.
     pub fn read_log_copy(
         &self,
         known_leaf_count: u64,
@@ -159,7 +160,7 @@ impl LostDenialsArgs {
         move |kind, at| !self.skip.contains(&kind) || since.is_some_and(|since| at < since)
     }
 
-    /// Returns the denials in the copy that are not skipped.
+    /// Returns the denials from the audit log copy, excluding any that are skipped.
     pub fn selected_denials(
         &self,
         lost_period: Option<&LostPeriod>,
@@ -172,7 +173,7 @@ impl LostDenialsArgs {
             .unwrap_or_default())
     }
 
-    /// Prints the result of a dry run, for which the denials are replayed on a copy of the state.
+    /// Replays the denials on a copy of the state and prints the result of this dry run.
     pub fn print_dry_run(
         &self,
         lost_period: Option<&LostPeriod>,
@@ -186,7 +187,7 @@ impl LostDenialsArgs {
         self.print_summary(lost_period, &replay.manual_denials, keys, context)
     }
 
-    /// Summarizes the denials in the copy by kind, and lists those in `manual`. Without a copy,
+    /// Summarizes the denials in the audit log copy by kind, and lists the denials in `manual`. If there is no copy,
     /// shows the effect on the cluster's API keys.
     pub fn print_summary(
         &self,

@@ -1,5 +1,5 @@
-//! Reports the changes that a restore could not reapply exactly, the substitutes that it applied,
-//! and the operator's next steps.
+//! Reports the changes that a restore could not reapply exactly, the fallbacks applied instead, and the operator's next
+//! steps.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use mintmark_backup::restore::denials::{LostDenial, Remedy};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 
-/// Describes the denials that an operator has to follow up, for JSON and YAML.
+/// Describes the denials that require manual follow-up, for JSON and YAML output.
 pub fn describe_manual_denials<'a>(
     denials: impl IntoIterator<Item = &'a LostDenial>,
 ) -> Vec<Record> {

@@ -25,7 +25,7 @@ pub struct BackupFileArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// File containing the private key that decrypts the backup (an age identity).
-    // The field name shadows the global flag --identity, which frees that spelling for the alias.
+    // This field's name shadows the global --identity flag, so that the flag name can be used as an alias here.
     #[arg(long = "key-file", alias = "identity", value_name = "FILE")]
     identity: PathBuf,
     #[command(flatten)]
@@ -39,7 +39,7 @@ pub struct BackupFileArgs {
 pub struct EncryptedBackup<'a> {
     file: PathBuf,
     keys: Vec<AgeIdentity>,
-    /// Pin of the key that must have sealed the backup, if given.
+    /// If set, the backup must have been sealed by the key with this pin.
     pub pin: Option<TrustDomainKeyPin>,
     context: &'a Context,
 }
@@ -71,7 +71,7 @@ impl BackupFileArgs {
 }
 
 impl EncryptedBackup<'_> {
-    /// Returns a reader of the decrypted content, from the start.
+    /// Returns a reader positioned at the start of the decrypted content.
     pub fn open(&self) -> Result<Decryptor<Box<dyn Read + Send>>, BackupContentError> {
         let input = self.context.host.disk.open_read(&self.file)?;
         Ok(Decryptor::new(input, &self.keys)?)

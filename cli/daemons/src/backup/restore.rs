@@ -67,8 +67,8 @@ pub async fn restore(args: RestoreArgs, context: &Context) -> Result<(), Failure
              restore still apply",
         );
     }
-    // Operators delete their data after a dry run, so run every check that does not need an empty directory before this
-    // point.
+    // Operators delete their data after a successful dry run, so all checks that do not require an empty directory must
+    // run before this point.
     if lost.is_dry_run() {
         return lost.print_dry_run(period.as_ref(), state, context);
     }
@@ -97,8 +97,8 @@ pub fn api_key_ids(state: &State) -> Vec<String> {
     state.api_keys().map(|key| key.id.to_string()).collect()
 }
 
-/// Rejects a backup unless independent evidence shows which cluster it is from. Anyone who knows the backup public key
-/// can encrypt a backup of their own cluster.
+/// Rejects a backup unless its cluster of origin can be independently verified. Anyone who knows the backup public key
+/// can use it to encrypt a backup of their own cluster.
 fn check_origin(
     verified: &VerifiedBackup,
     config: &Config,

@@ -37,7 +37,7 @@ pub fn print_restore_report(
         .print_record(&with_remaining_steps(result, &report.manual_denials, &next))
 }
 
-/// Appends the denials that need an operator, and the next step.
+/// Appends the denials that require manual follow-up, and the next step.
 pub fn with_remaining_steps(result: Record, manual: &[LostDenial], next: &str) -> Record {
     let mut result =
         result.and(record! { "by_hand": describe_manual_denials(manual) => omit_empty });

@@ -18,7 +18,8 @@ pub fn agent_findings(status: &Status, now: Timestamp, restart_command: &str) ->
     findings
 }
 
-/// Checks that each configured broker has an entry, since its own identity determines whom it may represent.
+/// Checks that each configured broker has a registration entry, since a broker's identity determines which workloads it
+/// may act for.
 fn unregistered_broker(status: &Status) -> Option<Finding> {
     let id = status.unregistered_brokers.first()?;
     let node = status.node_names.first().unwrap_or(&status.agent_id);
@@ -90,7 +91,8 @@ fn svid(status: &Status, now: Timestamp) -> Finding {
     Finding::ok("svid", format!("its SVID is valid until {expires}"))
 }
 
-/// Returns the finding for an agent that servers reject. It keeps retrying, and recovers automatically after a restore.
+/// Returns the finding for an agent that is being rejected by the servers. The agent keeps retrying, and recovers
+/// automatically after a restore.
 fn refused(status: &Status) -> Finding {
     let what = format!("the servers reject this agent: {}", status.refusal);
     let finding = Finding::new("svid", Severity::Critical, what)

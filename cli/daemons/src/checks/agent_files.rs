@@ -11,7 +11,7 @@ use super::server_file::{file_problem_and_fix, is_permission_denied};
 
 /// Returns the problems that prevent the agent from joining.
 pub fn findings(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
-    // An agent that has joined has the cluster's bundle, and authenticates with its key.
+    // An agent that has already joined has the cluster's trust bundle and authenticates with its own key.
     if disk
         .exists(&config.data_dir.join("bundle.json"))
         .unwrap_or(true)

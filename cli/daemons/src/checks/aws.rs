@@ -6,7 +6,7 @@ use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 
-/// Checks the additional certificates of `aws_iid`, which do not prevent startup.
+/// Checks the additional certificates configured for `aws_iid`. Problems with them do not prevent startup.
 pub fn certificates(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let mut files = config.attestation.aws_iid.as_ref()?.certificate_files();
     let problem = files.find_map(|file| aws_iid::document::read_certificates(file, disk).err())?;
@@ -17,7 +17,7 @@ pub fn certificates(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     )
 }
 
-/// Calls AWS as the configured attestors do, with the credentials of this process.
+/// Makes the same AWS calls as the configured attestors, using this process's credentials.
 pub async fn access(config: &Config, host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(settings) = &config.attestation.aws_iid {

@@ -1,5 +1,5 @@
-//! Detects an agent that stopped because it was banned or evicted, which a restart cannot fix. Only the end of the
-//! agent's log counts as evidence.
+//! Detects an agent that stopped because it was banned or evicted, in which case restarting it will not help. Only the
+//! end of the agent's log is examined.
 
 use std::path::Path;
 
@@ -58,7 +58,8 @@ pub fn finding(config_path: &Path, host: &Host) -> Option<Finding> {
     )
 }
 
-/// Extracts the denial from the end of an agent's log. It must be the last message, or the agent has started since.
+/// Extracts the denial from the end of an agent's log. If the denial is not the last message, the agent has since been
+/// restarted and the denial is ignored.
 fn denial(last_words: &str) -> Option<&'static str> {
     let mut lines = last_words.lines();
     let first = lines.next()?;

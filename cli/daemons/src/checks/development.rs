@@ -1,11 +1,11 @@
-//! Adjusts findings for a cluster that `mintmark dev` runs, which is disposable and starts as a whole.
+//! Adjusts findings for clusters run by `mintmark dev`, which are disposable and are started as a single unit.
 
 use mintmark_doctor::finding::{Finding, Severity};
 
 use crate::dev_cluster::existing_cluster::ExistingDevCluster;
 
-/// Findings that matter only in production. A server that joined a development cluster would have to be running
-/// whenever that restarts.
+/// Findings that are only relevant in production. If another server joined a development cluster, it would have to be
+/// running every time the cluster restarts.
 const PRODUCTION_FINDING_IDS: [&str; 5] = ["address", "backup", "clock", "kek", "servers"];
 
 /// Returns the finding for a development cluster that is stopped.

@@ -6,7 +6,7 @@ use mintmark_doctor::finding::{Finding, Severity};
 use mintmark_runtime::disk::Disk;
 use mintmark_runtime::host::Host;
 
-/// Checks the additional roots of `azure_imds`, which do not prevent startup.
+/// Checks the additional root certificates configured for `azure_imds`. Problems with them do not prevent startup.
 pub fn roots(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let settings = config.attestation.azure_imds.as_ref()?;
     let problem = settings.read_extra_roots(disk).err()?;
@@ -17,7 +17,7 @@ pub fn roots(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     )
 }
 
-/// Calls the clouds as the configured attestors do, with the credentials of this process.
+/// Makes the same cloud API calls as the configured attestors, using this process's credentials.
 pub async fn access(config: &Config, host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(settings) = &config.attestation.gcp_iit {

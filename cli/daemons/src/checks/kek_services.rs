@@ -1,4 +1,5 @@
-//! Compares `kek.services` with the copies in the server's vault file, to predict its next start. Contacts nothing.
+//! Compares `kek.services` with the copies stored in the server's vault file to predict how the server will behave on
+//! its next start. No service is contacted.
 
 use ca_server::app::vault_file;
 use ca_server::config::Config;
@@ -13,7 +14,7 @@ fn stored_copies(config: &Config, disk: &dyn Disk) -> Option<Vec<String>> {
     parse_wrapping_services(&disk.read(&vault_file(&config.keys_dir)).ok()?)
 }
 
-/// Returns true if the server's next start needs no local key.
+/// Returns true if the server will not need a local key on its next start.
 pub fn are_in_use(config: &Config, disk: &dyn Disk) -> bool {
     let is_configured = !config.kek_services.is_empty();
     stored_copies(config, disk).map_or(is_configured, |copies| !copies.is_empty())

@@ -18,7 +18,8 @@ const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(50);
 /// About the size of a small log batch.
 const PROBE_BYTES: [u8; 4096] = [0; 4096];
 
-/// Checks that these files and directories, and the files directly in them, are accessible only to their owner.
+/// Checks that the given files and directories, including the files directly inside those directories, are accessible
+/// only to their owner.
 pub fn check_secret_files(paths: &[PathBuf], disk: &dyn Disk) -> Finding {
     let mut exposed: Vec<&Path> = Vec::new();
     for path in paths {
@@ -54,7 +55,7 @@ fn open(paths: &[&Path]) -> Finding {
         .fix(format!("chmod go-rwx {paths}"))
 }
 
-/// Returns a file in `folder` whose mode would expose a copy of it to others.
+/// Returns a file in `folder` whose permissions would expose it to other users if it were copied elsewhere.
 fn exposed_inside(folder: &Path, disk: &dyn Disk) -> Option<PathBuf> {
     let names = disk.list(folder).ok()?;
     let mut files = names.iter().map(|name| folder.join(name));

@@ -1,7 +1,7 @@
-//! Reads the files that a configuration names, many of which a daemon opens only when it first needs them.
+//! Checks the files referenced by a configuration, many of which the daemon does not open until they are first needed.
 //!
-//! Files are recognized by their keys, so a key service is covered wherever its table appears. Nothing is contacted,
-//! no library is loaded, and no PIN is tried.
+//! Files are identified by their configuration keys, so a key service is checked wherever its table appears. The checks
+//! do not contact any service, load any library or try any PIN.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use mintmark_runtime::kubernetes::KubernetesAccess;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-/// Where systemd puts the credentials of a unit. Only the running service sees them.
+/// The directory in which systemd stores a unit's credentials. They are visible only to the running service.
 const CREDENTIALS_DIRECTORY: &str = "/run/credentials";
 const PKCS11_HELPER: &str = "mintmark-pkcs11";
 
@@ -41,7 +41,7 @@ fn content_of(key: &str) -> Option<Content> {
     Some(match key.rsplit('.').next()? {
         "ca" | "ca_file" | "ca_bundle_paths" | "kubelet_ca" => Content::Certificates,
         "bundle" => Content::Bundle,
-        // A join token is needed only once, and has checks of its own.
+        // The join token is needed only once and is checked separately.
         "token_file" if key == "join.token_file" => return None,
         "token_file" | "token_path" | "secret_id_file" => Content::Secret,
         "pin_file" => Content::Pin,
@@ -55,7 +55,7 @@ fn content_of(key: &str) -> Option<Content> {
     .filter(|_| !key.starts_with("ttl.") && !key.contains(".environment."))
 }
 
-/// Collects the keys that name files, with their paths.
+/// Collects the configuration keys that refer to files, along with the file paths.
 fn collect(key: &str, value: &Value, files: &mut Vec<(String, PathBuf, Content)>) {
     match value {
         Value::String(path) => {
@@ -85,7 +85,7 @@ fn collect(key: &str, value: &Value, files: &mut Vec<(String, PathBuf, Content)>
     }
 }
 
-/// Returns a finding for each unusable file that `known` does not mention yet. `needs_services` says that the server
+/// Returns a finding for each unusable file not already covered by `known`. `needs_services` indicates that the server
 /// cannot be unsealed without a key service.
 pub fn findings(
     (content, config_path): (&[u8], &Path),
@@ -149,7 +149,7 @@ pub fn findings(
     findings
 }
 
-/// Explains why this process cannot read a file that the daemon may be able to.
+/// Explains why this process cannot read a file that may still be readable by the daemon.
 pub fn why_hidden(path: &Path, disk: &dyn Disk) -> Option<&'static str> {
     // Opening a pipe would block.
     let error = match disk.is_file(path) {

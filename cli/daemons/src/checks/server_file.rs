@@ -18,10 +18,11 @@ use mintmark_signer::kek::{KekSource, PassphraseSource};
 use super::kek_services;
 use crate::service::systemd_read_write_paths;
 
-/// Fewer connections are too few even for a small fleet: an agent holds several while it renews its SVID.
+/// The minimum connection limit for even a small fleet, since an agent holds several connections while renewing its
+/// SVID.
 const CONNECTIONS_MIN: usize = 64;
 
-/// Returns the findings that need no running server.
+/// Returns the findings that can be determined without a running server.
 pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec<Finding> {
     let path = &absolute(path);
     let mut findings = vec![kek(config, path, disk), address(config)];
@@ -40,12 +41,13 @@ pub fn check_server_config(config: &Config, path: &Path, disk: &dyn Disk) -> Vec
     named.collect()
 }
 
-/// Absolute, because the reader may follow the advice from another directory.
+/// Makes the path absolute, because the user may run the suggested command from another directory.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Checks that the key-encryption key is stored apart from the data, so that copies of the data do not include it.
+/// Checks that the key-encryption key is stored separately from the data, so that it is not included in copies of the
+/// data.
 fn kek(config: &Config, path: &Path, disk: &dyn Disk) -> Finding {
     let apart = Finding::ok(
         "kek",
@@ -172,7 +174,7 @@ fn limit_settings(config: &Config) -> impl Iterator<Item = Finding> {
     too_few.into_iter().chain(ineffective)
 }
 
-/// Checks for missing CA files of x509pop attestation, which do not prevent startup.
+/// Checks for missing x509pop CA files. The server starts even if they are missing.
 fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let files = config.attestation.x509pop.as_ref()?.ca_files();
     let missing = files.iter().find(|file| !disk.is_file(file))?;
@@ -184,7 +186,7 @@ fn machine_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     )
 }
 
-/// Checks the manufacturers' CA files of TPM attestation, which do not prevent startup.
+/// Checks the manufacturer CA files used for TPM attestation. Problems with them do not prevent startup.
 fn tpm_authorities(config: &Config, disk: &dyn Disk) -> Option<Finding> {
     let problem = config
         .attestation
@@ -233,14 +235,15 @@ fn is_blank(path: &Path, disk: &dyn Disk) -> bool {
     content.is_ok_and(|content| content.trim_ascii().is_empty())
 }
 
-/// Returns true if this user cannot inspect a file. The daemon's user may still be able to.
+/// Returns true if the current user lacks permission to inspect a file. The file may still be accessible to the
+/// daemon's user.
 pub fn is_permission_denied(path: &Path, disk: &dyn Disk) -> bool {
     let mode = disk.mode_if_exposed(path);
     mode.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
-/// Checks the secret files that the server needs to start. It generates a missing key-encryption key, and needs no
-/// token once it is a member.
+/// Checks the secret files that the server needs to start. The server generates the key-encryption key if it is
+/// missing, and no longer needs a token once it has joined the cluster.
 fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let kek = match &config.kek {
         _ if kek_services::are_in_use(config, disk) => None,
@@ -269,7 +272,8 @@ fn own_secrets(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     findings.collect()
 }
 
-/// Checks the files of audit sinks. The server starts without them, and reads them only when it sends.
+/// Checks the files used by audit sinks. The server can start without them, because it only reads them when sending
+/// events.
 fn audit_sinks(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let files = config
         .sinks
@@ -297,7 +301,7 @@ fn sink_folders(config: &Config, disk: &dyn Disk) -> Vec<Finding> {
     let finding = |folder: &Path| {
         let (folder, data) = (folder.display(), config.data_dir.display());
         let what = format!("the audit sink directory {folder} is missing");
-        // It has to belong to the server's user, who owns the data directory.
+        // The directory must be owned by the server's user, which is the owner of the data directory.
         Finding::new("audit sinks", Severity::Warning, what)
             .with_reason(
                 "events are not written to that sink; none are lost, because the server resumes the export later",

@@ -55,7 +55,7 @@ pub fn findings(config: &Config, host: &Host) -> Vec<Finding> {
     }
     findings.extend(unmatched_sink_filters(config));
     let vault = vault_file(&config.keys_dir);
-    // Before the first start there is no vault to try the key on.
+    // Before the first start, there is no vault to test the key against.
     if let KekSource::File(key) = &config.kek
         && !kek_services::are_in_use(config, disk)
         && disk.is_file(key)

@@ -1,4 +1,5 @@
-//! Checks the configured upstream CA. Only a key on this server's disk signs a test certificate, which is discarded.
+//! Checks the configured upstream CA. If its key is stored on this server's disk, and only then, a test certificate is
+//! signed and discarded.
 
 use ca_server::config::Config;
 use mintmark_doctor::checks::members;
@@ -15,12 +16,12 @@ pub async fn finding(config: &Config, host: &Host) -> Option<Finding> {
     Box::pin(find(config, host, true)).await
 }
 
-/// Returns the finding for `config check`, which contacts nothing.
+/// Returns the finding for `config check`, which does not contact the upstream.
 pub async fn local_finding(config: &Config, host: &Host) -> Option<Finding> {
     Box::pin(find(config, host, false)).await
 }
 
-/// Returns `None` if no upstream is configured, or this user may not read its key.
+/// Returns `None` if no upstream is configured, or if the current user lacks permission to read its key.
 async fn find(config: &Config, host: &Host, may_connect: bool) -> Option<Finding> {
     let is_denied = |error: std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
     let key = config.upstream.key_file();

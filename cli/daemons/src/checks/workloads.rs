@@ -1,5 +1,5 @@
-//! Checks that the services behind workload attestation, such as the kubelet or a container engine, are reachable. It
-//! uses the agent's own code and configuration.
+//! Checks that the services required for workload attestation, such as the kubelet or a container engine, are
+//! reachable. The checks use the agent's own code and configuration.
 
 use mintmark_cli_common::context::Context;
 use mintmark_doctor::finding::{Finding, Severity};

@@ -41,7 +41,7 @@ pub struct DevArgs {
     /// Post-quantum signature mode (default: off).
     #[arg(long, value_enum)]
     pub pq: Option<PostQuantumMode>,
-    /// Run a command once it can fetch an SVID, and stop the cluster when the command exits.
+    /// Run a command as soon as an SVID is available, and stop the cluster when the command exits.
     #[arg(long, requires = "command")]
     pub exec: bool,
     /// Command for --exec, given after `--`.

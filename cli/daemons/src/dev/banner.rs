@@ -1,4 +1,4 @@
-//! The banner of a development cluster: what is running, where, and the next steps.
+//! The development cluster's startup banner, which shows what is running, where it is running, and what to do next.
 
 use mintmark_client::dev_endpoints::Endpoints;
 use mintmark_client::shell::quote;
@@ -76,7 +76,8 @@ impl Banner<'_> {
 
     fn steps(&self) -> Vec<(&'static str, String)> {
         let e = self.endpoints;
-        // Avoid the current user, all of whose processes would receive the identity.
+        // Pick a user other than the current one. Otherwise, all of the current user's processes would receive the
+        // identity.
         let other = match e.workload_spiffe_id.ends_with("/user/www-data") {
             true => "nobody",
             false => "www-data",

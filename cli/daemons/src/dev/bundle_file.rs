@@ -1,8 +1,8 @@
 //! Maintains `DIR/bundle.pem`, the trust bundle for scripts, while the cluster runs.
 //!
-//! Readers always see a complete bundle, and never an older one than before. The file is updated as soon as the agent
-//! receives a new bundle, or within about a second if the agent no longer receives updates (because it was banned or
-//! its user's entry was deleted). This holds even when servers are killed.
+//! Readers always see a complete bundle, and the file never reverts to an older version. It is updated as soon as the
+//! agent receives a new bundle, or within about a second if the agent no longer receives updates (because it was banned
+//! or its user's entry was deleted). These guarantees hold even when servers are killed.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -71,7 +71,8 @@ impl BundleFile {
         }
     }
 
-    /// Writes the newest bundle from any server if the file differs. Returns false if no server provided one.
+    /// Writes the newest bundle available from any server to the file, if it has changed. Returns false if no server
+    /// returned a bundle.
     pub async fn refresh(&mut self) -> Result<bool, Failure> {
         let Some(newest) = self.newest().await else {
             return Ok(false);

@@ -27,7 +27,8 @@ pub struct DaemonProcess {
     name: String,
     child: Child,
     start: DaemonCommand,
-    /// Closing this pipe stops the daemon. It is kept outside `child`, whose `wait` would close it.
+    /// Closing this pipe stops the daemon. It is stored separately from `child`, because calling `wait` on the child
+    /// would close it.
     lifeline: Option<ChildStdin>,
 }
 

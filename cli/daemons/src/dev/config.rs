@@ -1,4 +1,5 @@
-//! Generates the configuration files of a development cluster, which are ordinary ones bound to loopback.
+//! Generates the configuration files for a development cluster. They are regular configuration files that use loopback
+//! addresses.
 
 use std::path::Path;
 
@@ -153,7 +154,7 @@ pub fn agent_config(
         keys_dir: &layout.keys_dir("agent"),
         socket_path: &layout.workload_socket(),
         admin_socket_path: &layout.admin_socket("agent"),
-        // Store it with the other keys so that they are deleted together.
+        // Store the cache key with the other keys so that they are all deleted together.
         cache_key_dir: &layout.keys_dir("agent"),
         join_token_file: token_file,
         trust_domain_key: pin,

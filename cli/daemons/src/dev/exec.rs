@@ -45,8 +45,8 @@ pub fn binary_dir_missing_from_path() -> Option<String> {
     Some(directory.display().to_string())
 }
 
-/// Returns a `PATH` on which `mintmark` resolves to this binary, unless it already does. Prepending a directory such as
-/// `/usr/bin` would also change which other programs are found.
+/// Returns a modified `PATH` in which `mintmark` resolves to this binary, or `None` if it already does. Needlessly
+/// prepending a directory such as `/usr/bin` would affect how other programs are resolved.
 fn path_with_this_binary() -> Option<OsString> {
     let own = PathBuf::from(binary_dir_missing_from_path()?);
     let path = search_path();

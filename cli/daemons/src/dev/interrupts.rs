@@ -12,8 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 pub struct Interrupts(Vec<(Signal, tokio::signal::unix::Signal)>);
 
 impl Interrupts {
-    /// Listens for the terminating signals, except those that were ignored at startup, as `SIGHUP` is under `nohup`.
-    /// A cluster without a command always stops on `SIGINT`, which shells ignore for the background jobs of a script.
+    /// Listens for termination signals, except those that were ignored at startup, such as `SIGHUP` under `nohup`. If
+    /// no command was given, the cluster always stops on `SIGINT`, even though shells ignore that signal for a script's
+    /// background jobs.
     pub fn listen(has_command: bool) -> Self {
         let wanted = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter();
         let wanted = wanted

@@ -15,10 +15,11 @@ use crate::dev_cluster::layout::{DevClusterSpec, DevDirectory};
 /// before its server binds it, or while the cluster is down.
 const FIRST_PORT: u16 = 10_000;
 const PORT_RANGE_LEN: u16 = 22_768;
-/// Number of ports to try before accepting any free port.
+/// Number of ports to try before falling back to any free port.
 const TRIES: usize = 100;
 
-/// Picks `count` free addresses on 127.0.0.1. All stay bound until the last is picked, so they are distinct.
+/// Picks `count` free addresses on 127.0.0.1. Each address stays bound until all have been picked, which guarantees
+/// that they are distinct.
 pub async fn pick_free_ports(host: &Host, count: usize) -> Result<Vec<String>, Failure> {
     let mut held: Vec<Box<dyn Listener>> = Vec::with_capacity(count);
     for _ in 0..count {

@@ -1,6 +1,7 @@
 //! Updates the configuration of a cluster whose directory has moved or whose ports are in use.
 //!
-//! Daemons always use the directory they are started in, never the one in which the cluster was created.
+//! Daemons always use the cluster directory they were started from, never the location where the cluster was originally
+//! created.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ pub fn replace_addresses(
     })
 }
 
-/// Applies `change` to each daemon's configuration, and saves those that changed.
+/// Applies `change` to each daemon's configuration, and saves the files that were modified.
 fn rewrite(
     layout: &DevDirectory,
     disk: &dyn Disk,

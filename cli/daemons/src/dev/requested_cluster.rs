@@ -1,7 +1,7 @@
 //! Compares the flags of `mintmark dev` with the cluster already in the directory.
 //!
-//! The first start fixes the options, because the cluster's log records them. A later start with different options is
-//! rejected before anything is changed.
+//! The options cannot be changed after the first start, because they are recorded in the cluster's log. Starting again
+//! with different options fails before anything is modified.
 
 use std::time::Duration;
 
@@ -35,7 +35,8 @@ pub fn server_count(args: &DevArgs) -> usize {
 ///
 /// # Errors
 ///
-/// Fails if the existing cluster conflicts with the flags, or if there is none and the requested TTLs are incompatible.
+/// Fails if the existing cluster conflicts with the flags, or if no cluster exists yet and the requested TTLs are
+/// incompatible.
 pub fn load_existing_spec(
     args: &DevArgs,
     layout: &DevDirectory,

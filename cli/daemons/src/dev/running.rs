@@ -23,13 +23,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EXIT_DENIED: i32 = 77;
 /// Exit code of a server that was removed from the cluster. Other errors use it too.
 const EXIT_REMOVED: i32 = 78;
-/// Exit code of a daemon whose directories are in use by another.
+/// Exit code of a daemon whose directories are in use by another process.
 const EXIT_IN_USE: i32 = 75;
 /// How long to assume that the directories are held by a previous run that is still shutting down.
 const PREVIOUS_RUN_GRACE: Duration = Duration::from_secs(15);
-/// Start of a removed server's final error message.
+/// Prefix of the final error message logged by a removed server.
 const REMOVED_ERROR_PREFIX: &str = "error[MM-1014]";
-/// Start of the final error message of a server whose port or socket is in use.
+/// Prefix of the final error message logged by a server whose port or socket is in use.
 const BIND_ERROR_PREFIX: &str = "error[MM-1005]";
 
 /// The identities registered during startup.
@@ -45,25 +45,25 @@ pub struct DevWorkload {
 #[derive(Debug, Default)]
 pub struct RunningDaemons {
     daemons: Vec<DaemonProcess>,
-    /// When a daemon first found its directories in use.
+    /// The time at which a daemon first found its directories in use.
     waits_since: Option<Instant>,
     /// Externally managed servers that the cluster needs for a quorum.
     awaited_external_servers: Option<String>,
 }
 
 impl RunningDaemons {
-    /// Adds a daemon, replacing an exited one with the same name.
+    /// Adds a daemon, replacing any exited daemon with the same name.
     pub fn add(&mut self, daemon: DaemonProcess) {
         self.daemons.retain(|other| other.name() != daemon.name());
         self.daemons.push(daemon);
     }
 
-    /// Describes the servers that the cluster is waiting for and that this command does not start.
+    /// Describes the externally managed servers that the cluster is waiting for.
     pub fn awaited_external_servers(&self) -> Option<&str> {
         self.awaited_external_servers.as_deref()
     }
 
-    /// Records the awaited servers and prints them once.
+    /// Records the servers that the cluster is waiting for, and prints a note the first time.
     pub fn set_awaited_external_servers(&mut self, names: &[String]) {
         if self.awaited_external_servers.is_some() {
             return;
@@ -149,7 +149,7 @@ impl RunningDaemons {
         disk: &dyn Disk,
     ) -> Result<u8, Failure> {
         let mut told = BTreeSet::new();
-        // The token with which the denied agent had joined.
+        // The token that the denied agent originally used to join.
         let mut spent_token = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -234,7 +234,7 @@ fn is_denial(status: ExitStatus) -> bool {
     status.code() == Some(EXIT_DENIED)
 }
 
-/// Builds the message for a denied agent: its error, and what still works.
+/// Builds the message for a denied agent, which includes its error and explains what still works.
 fn denied(layout: &DevDirectory, workload: &DevWorkload, disk: &dyn Disk) -> String {
     format!(
         "the agent exited: {}\n\x20 It no longer serves workloads. The servers keep running, and the audit log shows who did this:\n\x20   mintmark audit tail\n\x20 To give this node a new identity, create a new token. The agent then restarts automatically:\n\x20   mintmark token create --spiffe-id {} --write {}",

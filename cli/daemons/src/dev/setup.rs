@@ -40,7 +40,7 @@ use crate::dev_cluster::layout::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// A cluster with all servers running elects a leader within this time.
+/// Time within which a cluster is expected to elect a leader when all its servers are running.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// TTL of the join tokens, which are used immediately.
 const TOKEN_TTL_SECONDS: u32 = 600;
@@ -109,7 +109,7 @@ impl StartedCluster<'_> {
         Ok(())
     }
 
-    /// Starts the servers. New ones join through a reachable member.
+    /// Starts the servers. New servers join through a reachable member.
     async fn servers(&self, running: &mut RunningDaemons) -> Result<LeadingServer<'_>, Failure> {
         let servers = self.plan.servers.iter();
         let (old, new): (Vec<_>, Vec<_>) = servers.partition(|server| self.is_known(server));
@@ -132,8 +132,8 @@ impl StartedCluster<'_> {
         self.leader(running, self.plan.servers.len()).await
     }
 
-    /// Returns true if the server is a current member. One whose first start was interrupted joins with a new token,
-    /// since its old one may have expired.
+    /// Returns true if the server is currently a member. If a server's first start was interrupted, it joins with a new
+    /// token, since the old token may have expired.
     fn is_known(&self, server: &DevServerSpec) -> bool {
         let disk = &*self.context.host.disk;
         let config = self.layout.config_path(&server.name);
@@ -184,7 +184,7 @@ impl StartedCluster<'_> {
         )
     }
 
-    /// Waits for a leader that reports `voters` voters.
+    /// Waits until there is a leader that reports the number of voters given by `voters`.
     async fn leader(
         &self,
         running: &mut RunningDaemons,
@@ -226,7 +226,7 @@ impl StartedCluster<'_> {
         }
     }
 
-    /// Returns the members that this command does not start.
+    /// Returns the cluster members that are not started by this command.
     fn foreign_servers(&self, status: &cluster::Status) -> Vec<String> {
         let is_own = |member: &cluster::Member| {
             // A server that moved to another port announces its new address later.
@@ -320,8 +320,8 @@ impl StartedCluster<'_> {
         Ok(())
     }
 
-    /// Waits until the agent serves this user. An agent denied before this start gets one new token and joins as a new
-    /// node.
+    /// Waits until the agent serves an SVID to the current user. If the agent was denied before this start, it is
+    /// issued a single new token and joins as a new node.
     async fn first_svid(
         &self,
         leading_server: &LeadingServer<'_>,
@@ -353,8 +353,8 @@ impl StartedCluster<'_> {
         }
     }
 
-    /// Recreates the node alias entry in case it was deleted, since its children get no identity without it. Returns
-    /// false if the agent is not ready yet.
+    /// Recreates the node alias entry in case it was deleted, since its child entries do not yield identities without
+    /// it. Returns false if the agent is not ready yet.
     async fn name_node(&self, found: &LeadingServer<'_>, ready: &DevWorkload) -> bool {
         let mut agent = AgentAdminClient::new(self.channel_to(AGENT_NAME));
         let asked = agent.get_status(agent_admin::GetStatusRequest {}).await;
@@ -369,7 +369,7 @@ impl StartedCluster<'_> {
             return false;
         };
         let entry = NewEntry {
-            // Use the ID of the entry that a join token creates.
+            // Use the same ID as the entry that is created for a join token.
             id: format!("join-token-{token}"),
             spiffe_id: &ready.node_alias,
             parent_id: &status.agent_id,

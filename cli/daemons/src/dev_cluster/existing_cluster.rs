@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::layout::{AGENT_NAME, DevClusterSpec, DevDirectory};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The daemons of a killed `mintmark dev` exit within this time.
+/// Time within which the daemons exit after `mintmark dev` is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long startup waits before printing what it is waiting for.
+/// How long to wait during startup before printing the reason for the delay.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A cluster created by `mintmark dev --dir DIR`.
@@ -39,7 +39,8 @@ impl ExistingDevCluster {
         dev_endpoints::start_command(self.layout.root())
     }
 
-    /// Returns the command that creates a new join token for the agent. A running `mintmark dev` does the rest.
+    /// Returns the command that creates a new join token for the agent. If `mintmark dev` is running, it handles the
+    /// remaining steps.
     pub(crate) fn new_token_command(&self) -> String {
         format!(
             "mintmark token create --spiffe-id spiffe://{}/node/dev --write {}",
@@ -48,14 +49,15 @@ impl ExistingDevCluster {
         )
     }
 
-    /// Returns true if `mintmark dev` is running. Nothing else restarts the daemons.
+    /// Returns true if `mintmark dev` is running. It is the only process that restarts the daemons.
     pub(crate) fn is_supervisor_running(&self, host: &Host) -> bool {
         host.disk
             .exists(&self.layout.endpoints_path())
             .unwrap_or(false)
     }
 
-    /// Returns true if no daemon accepts connections. One that denies permission counts as running.
+    /// Returns true if none of the daemons accept connections. A daemon is considered running if connecting to it fails
+    /// with a permission error.
     pub(crate) async fn is_stopped(&self, host: &Host) -> bool {
         find_running(&self.layout, &self.spec, host).await.is_none()
     }
@@ -77,8 +79,8 @@ async fn find_running<'a>(
     None
 }
 
-/// Waits for the daemons of a previous run to exit, so that they are not mistaken for new ones. A manually started
-/// daemon does not exit on its own.
+/// Waits for the daemons from a previous run to exit, so that they are not mistaken for newly started daemons. A
+/// manually started daemon does not exit automatically.
 pub(crate) async fn wait_for_previous_daemons_to_exit(
     layout: &DevDirectory,
     spec: &DevClusterSpec,

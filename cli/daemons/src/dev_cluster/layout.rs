@@ -1,7 +1,7 @@
 //! The directory layout and persistent spec of a development cluster.
 //!
-//! The spec (trust domain, ports and number of servers) is written before anything starts, so that a restart uses the
-//! addresses recorded in the cluster's own log.
+//! The spec (trust domain, ports and number of servers) is written before any daemon starts, so that a restarted
+//! cluster uses the same addresses that are recorded in its log.
 
 use std::path::{Path, PathBuf};
 

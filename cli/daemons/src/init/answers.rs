@@ -98,7 +98,7 @@ fn bracketed(host: &str) -> String {
     }
 }
 
-/// Returns the local address of the route to the cluster.
+/// Returns the local address that this machine uses to reach the cluster.
 async fn own_address(cluster: &Address, context: &Context) -> Result<String, Failure> {
     let found = context.host.network.local_address_towards(cluster).await;
     let own = found.map_err(|e| {

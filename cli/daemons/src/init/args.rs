@@ -26,7 +26,7 @@ pub struct InitArgs {
     /// Host name or IP address at which other machines reach this server. The port defaults to 8081.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(super) address: Option<String>,
-    /// Address at which other servers reach this server. The port defaults to the one after that of --address.
+    /// Address at which other servers reach this server. The port defaults to the --address port plus one.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub(super) peer_address: Option<String>,
     /// Display name of the server (default: the host name).
@@ -47,7 +47,7 @@ pub struct InitArgs {
     /// Planned number of servers. A join command is printed for each missing server.
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(super) servers: u8,
-    /// Name of a node to print an agent join command for. Can be repeated.
+    /// Print an agent join command for the node with this name. Can be repeated.
     #[arg(long = "agent", value_name = "NAME", default_value = "agent-1")]
     pub(super) agents: Vec<String>,
     /// TTL of the join tokens in the printed commands.

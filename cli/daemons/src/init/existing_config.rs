@@ -13,8 +13,8 @@ use super::answers::join;
 use super::args::InitArgs;
 use super::server_config_file;
 
-/// Rejects answers that contradict an existing configuration, and returns true if the file was changed. Only a server
-/// with no cluster, because its disk was lost or it was abandoned, may change its join target.
+/// Rejects settings that conflict with the existing configuration. Returns true if the file changed. The join target
+/// can change only if the server has no cluster (it lost its disk or was abandoned).
 pub fn reconcile_existing_config(
     args: &InitArgs,
     paths: &DaemonPaths,

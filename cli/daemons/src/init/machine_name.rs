@@ -1,6 +1,6 @@
 //! Checks whether a node name is taken, since a second node with that name would receive the same identities.
 //!
-//! An offline agent still holds its name, because it can return without a new token.
+//! The name of an offline agent remains reserved, because the agent can reconnect without a new token.
 
 use mintmark_cli_common::join_token::is_join_token_alias;
 use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};

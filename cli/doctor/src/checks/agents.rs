@@ -1,7 +1,7 @@
 //! Checks for disconnected agents and for nodes that share a name.
 //!
-//! At most 10,000 agents are examined. While a server is down, which slows every query, only enough are examined to
-//! name some missing ones. The advice is never to evict an agent that is merely offline.
+//! At most 10,000 agents are examined. Queries are slower while a server is down, so in that case the scan stops once
+//! it has found a few missing agents to report. The check never recommends evicting an agent that is merely offline.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const PAGE_SIZE: i32 = 500;
 const PAGES_MAX: usize = 20;
 /// Time allowed for an agent to reconnect after a restart or a failover.
 const RECONNECT_GRACE: Duration = Duration::from_secs(30);
-/// Maximum number of missing agents to name.
+/// Maximum number of missing agents to list by name.
 const NAMED_MAX: usize = 5;
 
 /// Returns the findings about agents. `config_path` is the local server's configuration.
@@ -159,7 +159,8 @@ fn finding(all: u64, there: u64, missing: &[AgentSight], path: &Path) -> Finding
         ))
 }
 
-/// Without a quorum, running agents look the same as stopped ones, so starting or pruning them is the wrong advice.
+/// Without a quorum, running agents cannot be distinguished from stopped agents, so the finding must not recommend
+/// starting or pruning them.
 fn without_quorum(finding: Finding) -> Finding {
     if finding.severity == Severity::Ok {
         return finding;

@@ -1,4 +1,4 @@
-//! Whether a server's disk has room for the audit log in the coming months.
+//! Checks that a server has enough disk space for the audit log's growth over the coming months.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Member, Status};
 use crate::finding::{Finding, Severity};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
-/// A disk should have room for this many days.
+/// Minimum number of days of audit log growth that a disk should have room for.
 const HEADROOM_MIN_DAYS: u64 = 60;
 /// The retention periods that are suggested, longest first.
 const SUGGESTED_RETENTION_DAYS: [u64; 3] = [30, 7, 1];
 
-/// The forecast for one server, if it reports the required data.
+/// Returns the disk usage forecast for a server, if the server reports the required data.
 pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
     let own_log = status
         .audit_log
@@ -24,7 +24,7 @@ pub fn finding(member: &Member, status: &Status) -> Option<Finding> {
         .filter(|health| health.disk_size_bytes > 0);
     let reported = health.and_then(|health| Some((health.audit_growth?, health.disk_free_bytes)));
     let (growth, free) = reported.or_else(|| {
-        // A server of an older release reports only the last day, and only its own.
+        // Servers running an older release report only their own figures, and only for the last day.
         let log = own_log?;
         let is_older = status.commit_probe.is_none();
         let growth = AuditGrowth {

@@ -1,4 +1,5 @@
-//! Pure checks that the authorities are active, rotate on time, and are not left over from development or a compromise.
+//! Pure checks that the authorities are active and rotated on time, and that no development or compromised authorities
+//! remain.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::subject::DEVELOPMENT_SUBJECT_MARKER;
@@ -7,11 +8,12 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 
 use crate::finding::{Finding, Severity};
 
-/// The next authority activates with a sixth of the current one's lifetime left. With only an eighth left, rotation is
-/// stuck.
+/// The next authority is activated when one sixth of the current authority's lifetime remains. If only one eighth
+/// remains, rotation is considered stuck.
 const OVERDUE_LIFETIME_DIVISOR: i64 = 8;
 
-/// An imported authority can last for years, and is overdue only in its last 15 days.
+/// An imported authority can be valid for years, so its rotation is considered overdue only in the last 15 days before
+/// it expires.
 const IMPORTED_LIFETIME_MAX_MS: i64 = 15 * 86_400_000 * OVERDUE_LIFETIME_DIVISOR;
 
 pub fn authority_findings(
@@ -26,7 +28,7 @@ pub fn authority_findings(
     ]
 }
 
-/// Returns the finding for a server's report about its upstream CA, or `None` if the report is about something else.
+/// Returns the finding for an upstream CA problem reported by a server, or `None` for any other kind of problem.
 #[must_use]
 pub fn upstream_finding(trouble: &Trouble) -> Option<Finding> {
     let (severity, why, fix) = match trouble.id.as_str() {

@@ -13,12 +13,12 @@ use super::daemon::release_finding;
 use super::members;
 use crate::finding::{Finding, Severity};
 
-/// A lower open-file limit is too small for the agents of a medium-sized cluster.
+/// Minimum open-file limit needed to serve the agents of a medium-sized cluster.
 const OPEN_FILES_MIN: u64 = 8_192;
-/// The cluster's time may be this far ahead of a clock.
+/// Maximum amount by which the cluster time may be ahead of a server's clock.
 const CLOCK_AHEAD_MAX_MS: u64 = 5_000;
 const WITNESS_ADVICE: &str = "contact the operators of the missing witnesses, or replace them: `mintmark cluster witnesses --policy FILE`";
-/// A cluster that is backed up at all is expected to be backed up weekly.
+/// Maximum age of the latest backup. Clusters that use backups are expected to be backed up weekly.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(8 * 24);
 
 /// Returns all findings for a status. `restart_command` and `kek_location_hint` are used in the advice.
@@ -113,7 +113,8 @@ fn backup(status: &Status, now: Timestamp) -> Finding {
         )
 }
 
-/// Never passes: the servers notice a reverted disk only when an agent presents an SVID that they have no record of.
+/// Never returns an `ok` finding, because the servers can detect a disk rollback only when an agent presents an SVID
+/// that they have no record of.
 fn restore(status: &Status) -> Option<Finding> {
     let hold = status.hold.as_ref()?;
     let since = Timestamp::from_unix_millis(hold.since_ms);
@@ -137,7 +138,7 @@ fn compromise(status: &Status) -> Finding {
             "the trust-domain key is not marked as compromised",
         );
     }
-    // List only unreachable servers. The others catch up in a moment.
+    // List only unreachable servers, since the reachable servers will catch up shortly.
     let waits_for = &status.trust_domain_key_waits_for;
     let down = status.members.iter().filter(|one| one.silent);
     let down = down.map(|one| one.name.as_str());

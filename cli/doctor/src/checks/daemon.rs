@@ -5,7 +5,7 @@ use mintmark_client::failure::{Exit, Failure};
 
 use crate::finding::{Finding, Severity};
 
-/// Checks that a daemon runs the installed release.
+/// Checks that the running daemon's version matches the installed release.
 pub fn release_finding(role: DaemonRole, running: &str, restart: &str) -> Finding {
     let (daemon, own) = (role.name(), env!("CARGO_PKG_VERSION"));
     if running == own {

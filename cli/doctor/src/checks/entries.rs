@@ -1,4 +1,4 @@
-//! Scans registration entries, and checks that their SVIDs get the TTLs that they specify.
+//! Scans registration entries, and checks that SVIDs are issued with the TTL specified in each entry.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const PAGES_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub struct ScannedEntries {
     pub entries: Vec<Entry>,
-    /// Why the scan ended before the last entry, if it did.
+    /// The reason why the scan stopped early, if any.
     pub interruption: Option<String>,
 }
 
@@ -67,7 +67,7 @@ pub async fn scan(channel: Channel) -> ScannedEntries {
     }
 }
 
-/// Reports entries whose TTL the servers shorten, or else that some entries were not checked.
+/// Reports entries whose TTL is capped by the servers. If none are found, reports whether the scan was incomplete.
 pub fn ttl_finding(scanned: &ScannedEntries, settings: &Settings) -> Option<Finding> {
     let longest = longest_svid_ttl(Duration::from_secs(settings.ca_ttl_seconds));
     let ttl_of = |entry: &Entry| {

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::finding::{Finding, Severity};
 
-/// How long an endpoint may be unreachable before that is a warning. It may just be restarting.
+/// How long an endpoint may be unreachable before a warning is reported. The delay allows for restarts.
 const OUTAGE_MAX: Duration = Duration::from_mins(10);
 
 /// Returns the findings for all federated trust domains.

@@ -1,7 +1,7 @@
 //! Checks that external services, including the strictest ones, can verify JWT-SVIDs.
 //!
-//! The issuer is queried as those services would query it, and its documents are compared with the cluster's keys. The
-//! check is skipped if the cluster has no issuer.
+//! The check queries the issuer in the same way as an external service, and compares the returned documents with the
+//! cluster's keys. It is skipped if the cluster has no issuer.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ use tonic::transport::Channel;
 use super::entries::ScannedEntries;
 use crate::finding::{Finding, Severity};
 
-/// IDs of the findings about the issuer and about the tokens.
+/// IDs of the issuer finding and the token finding.
 const ISSUER_FINDING_ID: &str = "issuer";
 const TOKENS_FINDING_ID: &str = "jwt-svids";
 const GUIDE: &str = "see docs/guides/tokens.md";
 /// Timeout for fetching each of the two documents.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 256 * 1024;
-/// Tokens with a longer TTL are worth stealing, and no service needs them.
+/// Maximum recommended token TTL. Longer-lived tokens are an attractive target for theft, and no service requires them.
 const TOKEN_LIFE_MAX: u64 = 3_600;
 
 /// The fields of the discovery document that are checked.

@@ -1,4 +1,5 @@
-//! Checks the wrapped copies of a server's key-encryption key, as that server last tried them.
+//! Checks the wrapped copies of a server's key-encryption key, based on the server's most recent attempt to use each
+//! copy.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{Health, KekCopy};

@@ -1,4 +1,4 @@
-//! Limits that a server has hit within the last minute, and overload.
+//! Checks whether a server is overloaded or has hit a limit within the last minute.
 
 use mintmark_proto::mintmark::cluster::v1::{Member, Status, Trouble};
 
@@ -11,7 +11,7 @@ const RAISE_LIMIT: &str = "if the clients are legitimate, raise the reported set
      the open-file limit, LimitNOFILE= in systemd, if that is reported too), then restart one \
      server at a time";
 
-/// The finding for a trouble that is about a limit.
+/// Returns the finding for a reported problem, if the problem concerns a limit.
 pub fn finding(trouble: &Trouble) -> Option<Finding> {
     let what = trouble.what.as_str();
     let limit = || Finding::new("limits", Severity::Warning, what).fix(RAISE_LIMIT);
@@ -28,8 +28,8 @@ pub fn finding(trouble: &Trouble) -> Option<Finding> {
     }
 }
 
-/// Replaces a healthy finding about the agents while a server refuses connections: an agent that could never connect is
-/// not counted as missing.
+/// Overrides a healthy agent finding while a server is refusing connections, because agents that have never been able
+/// to connect are not counted as missing.
 pub fn qualify_agents_finding(status: &Status, agents: Finding) -> Finding {
     let is_refusing = |member: &&Member| {
         let mut troubles = member.health.iter().flat_map(|health| &health.troubles);

@@ -1,16 +1,18 @@
 //! Pure checks of the health that each server reports to its peers, so that problems are visible from any machine.
 //!
-//! A finding applies to the server that it names. Problems already reported in the responding server's own status
-//! (`cluster`) are not repeated.
+//! Each finding identifies the server that it applies to. Problems already reported in the responding server's own
+//! status (`cluster`) are not repeated.
 
 use mintmark_proto::mintmark::cluster::v1::{Health, Member, Status, Trouble};
 
 use super::{audit_disk, kek_copies, replication};
 use crate::finding::{Finding, KEK_LOCATION_HINT, Severity};
 
-/// A disk with less than 1/N free is nearly full. The alert `MintmarkDiskNearlyFull` uses the same threshold.
+/// A disk is considered nearly full when less than 1/N of it is free. The `MintmarkDiskNearlyFull` alert uses the same
+/// threshold.
 const NEARLY_FULL_DIVISOR: u64 = 10;
-/// A disk with less than 1/N and less than `FULL_BYTES` free is full, since a server writes many blocks at once.
+/// A disk is considered full when its free space is below both 1/N of its size and `FULL_BYTES`, since a server writes
+/// many blocks at once.
 const FULL_DIVISOR: u64 = 100;
 const FULL_BYTES: u64 = 100_000_000;
 
@@ -69,7 +71,8 @@ fn of_health(health: &Health, is_own: bool) -> Vec<Finding> {
     found
 }
 
-/// Reports audit events that a server cannot read. It finds damage only in the events that it reads.
+/// Reports audit events that a server cannot read. The server detects corruption only when it reads the affected
+/// events.
 fn audit_event_findings(health: &Health) -> impl Iterator<Item = Finding> {
     let (missing, lost) = (health.missing_audit_events, health.lost_audit_events);
     let missing = (missing > 0).then(|| {

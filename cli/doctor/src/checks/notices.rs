@@ -29,7 +29,7 @@ pub fn add_cluster_notices(findings: &mut Vec<Finding>, status: &Status, stop_co
     }
 }
 
-/// Reports critical actions that were taken without approval and are still unconfirmed.
+/// Reports critical actions that were performed without prior approval and have not yet been confirmed.
 fn unconfirmed(status: &Status) -> Option<Finding> {
     let (count, overdue) = (status.unconfirmed_emergencies, status.overdue_confirmations);
     let (severity, what) = match (count, overdue) {

@@ -1,8 +1,8 @@
 //! Pure checks that enough servers are reachable.
 //!
-//! The advice for an unreachable server is always to start it, never to remove it. The check cannot tell whether it is
-//! permanently lost, and `mintmark cluster remove` would destroy one that is only down. Removal is mentioned only
-//! for non-voters, which the quorum does not need.
+//! The check always recommends starting an unreachable server rather than removing it. It cannot determine whether the
+//! server is permanently lost, and `mintmark cluster remove` would destroy a server that is only temporarily down.
+//! Removal is suggested only for non-voters, which do not count towards the quorum.
 
 use std::path::Path;
 
@@ -79,7 +79,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
         .fix(fix)
 }
 
-/// Returns the finding for a failed commit despite enough reachable voters.
+/// Returns the finding for a commit that failed even though enough voters are reachable.
 fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path) -> Finding {
     let fix = match silent_voters {
         [] => "run `mintmark doctor` again in ten seconds, in case a leader was being elected; if it still \
@@ -92,7 +92,7 @@ fn failed_commit(commit: &CommitOutcome, silent_voters: &[&Member], path: &Path)
         .fix(fix)
 }
 
-/// Describes a stopped server, including a full disk from its last health report.
+/// Describes a stopped server, and notes if its disk was full in its last health report.
 fn described(member: &Member) -> String {
     let (name, address) = (&member.name, &member.api_address);
     let health = member.health.as_ref();

@@ -5,14 +5,14 @@ use mintmark_proto::mintmark::cluster::v1::{Member, Status};
 use crate::cluster_probe::ReplicationFigures;
 use crate::finding::{Finding, Severity};
 
-/// The default timeouts are made for 300 ms; this leaves room for jitter.
+/// The default timeouts are tuned for a 300 ms round trip. This threshold leaves room for jitter.
 const ROUND_TRIP_MAX_MS: f64 = 400.0;
-/// The average at which a disk dominates the time of a commit, even between regions.
+/// Average sync latency above which the disk dominates commit time, even in a multi-region cluster.
 const SYNC_LATENCY_MAX_MS: f64 = 250.0;
-/// A healthy member lacks only the entries that are in transit.
+/// Maximum acceptable lag. A healthy member is behind only by the entries that are in flight.
 const LAG_MAX_ENTRIES: u64 = 256;
 
-/// The figures of a reachable server, and a warning for each that is too high.
+/// Returns the measurements for a reachable server, with a warning for each value that exceeds its threshold.
 pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
     let figures = ReplicationFigures::of(member, status.leader);
     let slows = match member.voter {
@@ -42,14 +42,14 @@ pub fn findings(member: &Member, status: &Status) -> Vec<Finding> {
     found
 }
 
-/// A leader that cannot commit soon stops appending, so while the cluster `is_stalled`, even a small lag counts.
+/// A leader that cannot commit soon stops appending entries, so even a small lag is reported when `is_stalled` is set.
 fn lag(figures: ReplicationFigures, is_stalled: bool) -> Option<Finding> {
     let entries = figures.replication_lag_entries?;
     if is_stalled && entries == 0 {
         return None;
     }
     if !is_stalled && entries <= LAG_MAX_ENTRIES {
-        // A leader of release 0.3 reports nothing, and its own lag is zero by definition.
+        // A leader running release 0.3 reports no measurements, and its own lag is zero by definition.
         let is_measured = figures.round_trip_ms.or(figures.sync_latency_ms).is_some();
         return is_measured.then(|| Finding::ok("replication", figures.to_string()));
     }

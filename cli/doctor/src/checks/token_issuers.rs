@@ -21,7 +21,7 @@ pub async fn findings(channel: Channel) -> Vec<Finding> {
 }
 
 fn keys_finding(issuer: &TokenIssuer) -> Option<Finding> {
-    // The servers fetch the keys of such an issuer, and log those that they skip.
+    // For issuers without stored keys, the servers fetch the keys themselves and log any that are skipped.
     if issuer.keys.is_empty() {
         return None;
     }

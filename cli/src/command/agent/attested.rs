@@ -27,7 +27,7 @@ const PAGE_SIZE: i32 = 500;
 /// Maximum number of pages to fetch.
 const PAGES_MAX: usize = 100_000;
 
-/// An agent's record, and the presence that the servers report for it.
+/// An agent's record, together with its presence information as reported by the servers.
 #[derive(Debug)]
 pub struct AttestedAgent {
     pub id: String,
@@ -45,7 +45,8 @@ impl AttestedAgent {
         }
     }
 
-    /// Returns true if the agent's SVID expired before this time, unless it is banned or still awaits its first SVID.
+    /// Returns true if the agent's SVID expired before the given time. Returns false for agents that are banned or have
+    /// not yet received an SVID.
     pub fn is_gone(&self, before: Timestamp) -> bool {
         let expires = self.wire.x509svid_expires_at;
         !self.wire.banned && expires > 0 && Timestamp::from_unix_secs(expires) < before

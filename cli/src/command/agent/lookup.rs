@@ -1,6 +1,6 @@
 //! Resolves an agent from its SPIFFE ID, a part of the ID, or its node name.
 //!
-//! A name resolves to the agent that currently holds it. A banned agent matches only if no other agent does.
+//! A name resolves to the agent that currently uses it. Banned agents are considered only if no other agent matches.
 
 use mintmark_cli_common::agent_presence::strip_trust_domain;
 use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};

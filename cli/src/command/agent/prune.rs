@@ -1,7 +1,7 @@
-//! `mintmark agent prune`: removes the records of long-expired agents.
+//! `mintmark agent prune`: removes the records of agents whose SVIDs expired long ago.
 //!
-//! Each agent is rechecked immediately before removal, and kept if it has been banned or has returned. The command is
-//! safe to repeat, and runs only if the server reports a healthy clock.
+//! Each agent is rechecked immediately before removal, and is kept if it has since been banned or has reconnected. The
+//! command is safe to rerun, and runs only if the server reports a healthy clock.
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use super::attested::{AttestedAgent, list, with_sights};
 use crate::command::entry::dry_run::check_others;
 
-/// Maximum number of agents per dry-run request, which keeps it under the message size limit.
+/// Maximum number of agents per dry-run request, chosen to stay under the message size limit.
 const CHECKED_MAX: usize = 1000;
 
 /// Clock state of a server that is in sync with its peers.
@@ -82,7 +82,7 @@ pub async fn run(channel: &Channel, args: &PruneArgs, context: &Context) -> Resu
     outcome
 }
 
-/// Returns the position of the agent at which a real run would stop, and its error.
+/// Returns the index of the first agent for which a real run would fail, along with the error.
 async fn first_refusal(
     agents: &[AttestedAgent],
     context: &Context,
@@ -126,7 +126,7 @@ async fn now(context: &Context) -> Result<Timestamp, Failure> {
     Err(Failure::new("MM-1314", Exit::Unavailable, what).with_reason(why))
 }
 
-/// Removes an agent, unless it was banned, returned or was removed since it was listed.
+/// Removes an agent, unless it has been banned, has reconnected or has already been removed since it was listed.
 async fn remove(
     client: &mut AgentClient<Channel>,
     agent: &AttestedAgent,

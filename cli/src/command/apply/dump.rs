@@ -1,4 +1,5 @@
-//! `mintmark dump`: prints the cluster's configuration as one document that `mintmark diff` finds no difference in.
+//! `mintmark dump`: prints the cluster's configuration as a single document. Running `mintmark diff` on the output
+//! reports no differences.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +79,7 @@ async fn sections(kinds: &[Kind], channel: Channel, context: &Context) -> Result
         let all = federations(&channel).await?;
         file = file.and(record! { "federations": all });
     }
-    // The SPIFFE IDs by which secrets can refer to entries, by entry ID.
+    // Maps each entry ID to the SPIFFE ID that secrets can use to refer to that entry.
     let mut names = BTreeMap::new();
     if has(Kind::Entries) {
         let mut all = entries::fetch(channel.clone()).await?;
@@ -150,7 +151,7 @@ async fn federations(channel: &Channel) -> Result<Vec<Record>, Failure> {
                 bundle = String::from_utf8_lossy(&stored.to_document()).into_owned();
             }
         }
-        // With neither an endpoint nor keys, a federation has no effect and cannot be declared.
+        // A federation without an endpoint or keys has no effect and cannot be declared.
         if !profile.is_empty() || !bundle.is_empty() {
             records.push(record! {
                 "trust_domain": domain.trust_domain;

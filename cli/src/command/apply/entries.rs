@@ -1,4 +1,4 @@
-//! The `entries` section, which is compared by the rules of `entry apply`.
+//! The `entries` section. Entries are compared using the same rules as `entry apply`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +20,10 @@ use crate::command::entry::changes::{DesiredEntry, EntryChanges, check_no_duplic
 use crate::command::entry::document::EntryDocument;
 use crate::command::entry::{requests, safeguards};
 
-/// The entries as they will be after the plan.
+/// The entries that will exist once the plan has been applied.
 #[derive(Default)]
 pub struct PlannedEntries {
-    /// Entry IDs by SPIFFE ID. An ID that the server has yet to generate is empty.
+    /// Entry IDs by SPIFFE ID. An ID is empty if the server has not generated it yet.
     pub ids: BTreeMap<String, Vec<String>>,
     /// SPIFFE IDs by entry ID, including those of entries to be deleted.
     pub spiffe_ids: BTreeMap<String, String>,
@@ -148,7 +148,7 @@ fn parse(
     Ok(desired)
 }
 
-/// Validates an entry with the servers' parser, and returns it as they would.
+/// Validates an entry with the server-side parser, and normalizes it to the form that a server would return.
 fn normalize(entry: &EntryDocument, target: &Target<'_>) -> Result<EntryDocument, String> {
     let mut wire = entry.to_wire().map_err(|e| e.message().to_owned())?;
     if wire.id.is_empty() {

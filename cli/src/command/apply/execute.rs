@@ -1,7 +1,7 @@
 //! Sends the changes of a plan, and records the outcome of each.
 //!
-//! A rejected or pending change holds up only the changes that depend on it, and all deletions: it may be the
-//! replacement for a deleted object.
+//! A rejected or pending change blocks only the changes that depend on it, plus all deletions. Deletions are blocked
+//! because the change may be the replacement for an object that is being deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ use crate::command::policy;
 
 #[derive(Default)]
 pub struct Progress {
-    /// Objects that were to be created or updated, and were not.
+    /// Objects whose planned creation or update was not applied.
     missing: BTreeSet<(Kind, String)>,
     is_incomplete: bool,
     is_unreachable: bool,
@@ -104,7 +104,7 @@ impl Progress {
         })
     }
 
-    /// Sends changes to entries that all have the same verb.
+    /// Sends a batch of entry changes. All changes in the batch have the same verb.
     async fn send_entries(&mut self, changes: &mut [&mut Change], target: &Target<'_>) {
         let (mut client, context) = (entries::client(target.channel.clone()), target.context);
         let (mut documents, mut updates, mut ids) = (Vec::new(), Vec::new(), Vec::new());
@@ -169,7 +169,7 @@ impl Progress {
     }
 }
 
-/// Sends a change to anything but an entry.
+/// Sends a change to an object other than an entry.
 async fn send(
     change: &mut Change,
     progress: &Progress,
@@ -283,7 +283,7 @@ async fn federate(
         let with_bundle = new.trust_domain_bundle.is_some();
         accept::update(&mut client, new.clone(), with_bundle, target.context).await?;
     }
-    // The partner's outage does not fail the run: the configuration is in place.
+    // An outage at the federation partner does not fail the run, because the configuration has already been applied.
     if let Ok(domain) = new.trust_domain.parse()
         && let Err(failure) = accept::refresh(&mut client, &domain).await
     {

@@ -1,7 +1,7 @@
 //! The `federations` section.
 //!
-//! With an endpoint, a declared bundle only bootstraps trust. It never replaces a stored one, which would bring back
-//! authorities that the partner has revoked.
+//! If a federation has an endpoint, the declared bundle is used only to bootstrap trust. It never overwrites a stored
+//! bundle, because that would restore authorities that the partner has revoked.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -171,7 +171,7 @@ pub fn endpoint_values(trust_domain: &str, endpoint: &state::BundleEndpoint) -> 
     ]
 }
 
-/// Describes the keys that workloads receive, in any order.
+/// Returns an order-independent description of the keys that workloads receive.
 pub fn bundle_values(bundle: &Bundle) -> Values {
     let mut bundle = bundle.clone();
     bundle.remove_unportable_keys();

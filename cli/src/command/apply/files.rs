@@ -19,12 +19,12 @@ use crate::command::entry::syntax_errors::describe_yaml_error;
 use crate::command::grant::GrantFileEntry;
 use crate::command::issuer::IssuerDocument;
 
-/// Limits that stop a run on the wrong directory. 100,000 entries take about 20 MiB.
+/// Limits that abort a run that was pointed at the wrong directory. For reference, 100,000 entries take about 20 MiB.
 const PATHS_MAX: usize = 200_000;
 const DEPTH_MAX: usize = 16;
 const BYTES_MAX: u64 = 128 * 1024 * 1024;
 
-/// Values, each with the name of its file.
+/// A list of values, each paired with the name of the file that declares it.
 pub type Declared<T> = Vec<(String, T)>;
 
 /// One YAML document.
@@ -65,7 +65,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Without an `owner`, new entries get the same IDs as from `entry apply`.
+    /// If no `owner` is set, new entries are assigned the same IDs that `entry apply` would generate.
     pub fn ownership(&self, paths: &[PathBuf]) -> Ownership {
         let path = match &self.owner {
             Some((_, owner)) => Some(PathBuf::from(owner)),
@@ -78,7 +78,7 @@ impl Files {
         }
     }
 
-    /// Rejects pruning for files that name no owner or declare nothing.
+    /// Rejects pruning if the files do not specify an owner or do not declare any objects.
     pub fn check_prunable(&self) -> Result<(), Failure> {
         if self.owner.is_none() {
             let what = "--prune needs to know which objects belong to the files";
@@ -182,7 +182,8 @@ impl Reader<'_> {
                     }
                 }
             }
-            // Skipping an unreadable directory or a broken symlink could prune the objects behind it.
+            // Silently skipping an unreadable directory or a broken symlink could cause the objects declared there to
+            // be pruned.
             Err(error) if !is_wanted && error.kind() != std::io::ErrorKind::NotADirectory => {
                 let what = format!("cannot read {name}");
                 return Err(Failure::new("MM-3003", Exit::Usage, what).with_cause(&error));
@@ -206,7 +207,8 @@ impl Reader<'_> {
         Ok(text.replace("\r\n", "\n"))
     }
 
-    /// Returns text that is given under `key`, or in the file that `key_file` names relative to `path`.
+    /// Returns the text specified inline under `key`, or the contents of the file specified by `key_file`, which is
+    /// resolved relative to `path`.
     fn attachment(
         &mut self,
         path: &Path,
@@ -283,7 +285,7 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     extensions.iter().any(|one| own.eq_ignore_ascii_case(one))
 }
 
-/// Parses a file in this format, or in any format of `entry apply`.
+/// Parses a file in the `apply` format, or in any format that `entry apply` accepts.
 fn parse(name: &str, text: &str) -> Result<Vec<Document>, Failure> {
     if text.trim().is_empty() {
         return Err(invalid(

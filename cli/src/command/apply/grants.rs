@@ -24,7 +24,8 @@ pub async fn fetch(context: &Context) -> Result<Vec<Grant>, Failure> {
     let mut client = connect_governance(context).await?;
     let mut grants = list_grants(&mut client, Consistency::Linearizable).await?;
     grants.retain(|grant| !has_expired(grant, context.now()));
-    // Of grants with the same name, such as a permanent one and an elevation, the files describe the longest.
+    // If several grants have the same name, such as a permanent grant and an elevation, the files refer to the grant
+    // that expires last.
     grants.sort_by_cached_key(|one| (name(one), one.until.map(std::cmp::Reverse)));
     Ok(grants)
 }
@@ -69,7 +70,7 @@ pub async fn plan(
         return Ok(());
     }
     let before = match fetch(context).await {
-        // A tenant can neither list grants nor have created any.
+        // Tenants cannot list grants, and cannot have created any.
         Err(failure) if !is_needed && failure.exit() == Exit::Denied => return Ok(()),
         listed => listed?,
     };
@@ -86,7 +87,7 @@ pub async fn plan(
         let mut new = parse(document, target).map_err(|why| invalid(&file, why))?;
         let name = name(&new);
         names.insert(&name, &file)?;
-        // Extending another's temporary grant would leave one that --prune never deletes.
+        // Do not extend a temporary grant that has a different owner, because --prune would never delete it.
         let is_extended = |old: &Grant| old.until.is_some_and(|end| is_later(new.until, end));
         let find = |wanted: &dyn Fn(&Grant) -> bool| {
             let mut all = unlisted.iter();
@@ -129,7 +130,7 @@ pub async fn plan(
     Ok(())
 }
 
-/// Adds the creation or update of a grant, unless `old` already matches.
+/// Adds a change that creates or updates a grant, unless `old` is already up to date.
 fn put(
     new: &mut Grant,
     old: Option<&Grant>,
@@ -140,7 +141,7 @@ fn put(
     let name = name(new);
     if let Some(old) = old {
         new.id = old.id;
-        // Reviews extend this date in the cluster. An older file must not undo that.
+        // Access reviews extend this date in the cluster, and applying an older file must not revert the extension.
         new.review_by = new.review_by.max(old.review_by);
     }
     let compared = (old.map(values), values(new));
@@ -207,7 +208,7 @@ fn caller_selectors(target: &Target<'_>) -> Selectors {
         .collect()
 }
 
-/// Refuses to end the last admin grant of the caller or of the cluster.
+/// Rejects changes that would remove the caller's or the cluster's last admin grant.
 fn find_lockout(
     before: &[Grant],
     after: &[Grant],

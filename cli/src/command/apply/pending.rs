@@ -1,7 +1,7 @@
 //! Recognizes changes for which the caller already has an open approval request.
 //!
-//! Requests are matched by content, so a run needs no memory of earlier ones. Only the caller's own requests count:
-//! another operator could otherwise stall a change by requesting it first.
+//! Requests are matched by content, so no state needs to be kept between runs. Only the caller's own requests are
+//! considered, because another operator could otherwise stall a change by requesting it first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ use super::{federations, grants, issuers, policy, secrets, settings};
 use crate::command::entry::document::EntryDocument;
 use crate::command::request::fetch_requests;
 
-/// Returns the IDs of the caller's open requests, by the fingerprint of each change in them.
+/// Returns the IDs of the caller's open requests, keyed by the fingerprint of each change they contain.
 pub async fn open_requests(target: &Target<'_>) -> Result<BTreeMap<String, String>, Failure> {
     let mut ids = BTreeMap::new();
     if target.is_local() {
@@ -63,7 +63,7 @@ pub fn mark(changes: &mut [Change], requests: &BTreeMap<String, String>) {
     }
 }
 
-/// Warns about the requests that these changes wait for, if they cannot succeed.
+/// Prints a warning if an approval request for one of these changes cannot succeed.
 pub async fn warn_about_obstacles(changes: &[Change], context: &Context) {
     let ids = changes.iter().filter_map(|one| match &one.status {
         Status::Pending(id) => Some(id),
@@ -79,7 +79,7 @@ pub async fn warn_about_obstacles(changes: &[Change], context: &Context) {
     }
 }
 
-/// Returns the objects as a command would leave them.
+/// Returns the values that the objects would have after the command is applied.
 fn requested_values(body: Body) -> Option<(Kind, Vec<Values>)> {
     let entry = |entry: &Entry| {
         let entry = RegistrationEntry::try_from(entry).ok()?;

@@ -1,4 +1,4 @@
-//! The list of changes that make a cluster match the files, and the rules that all kinds of objects share.
+//! The list of changes needed to reconcile a cluster with the files, and the rules shared by all object kinds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Returns the name of one object and of several.
+    /// Returns the singular and plural names of this kind.
     pub fn nouns(self) -> (&'static str, &'static str) {
         match self {
             Self::Settings => ("settings", "settings"),
@@ -48,13 +48,13 @@ impl Kind {
     }
 }
 
-/// Which objects belong to the files.
+/// Determines which objects are owned by the files.
 pub struct Ownership {
     /// The prefix of the IDs of new entries and grants.
     pub origin: EntryOrigin,
-    /// False if the origin is only a path's name, which unrelated directories may share.
+    /// False if the origin was derived from a path name, which unrelated directories may have in common.
     pub is_named: bool,
-    /// Kinds of which the files own every object.
+    /// Kinds whose objects are all owned by the files.
     pub exclusive: BTreeSet<Kind>,
 }
 
@@ -64,7 +64,7 @@ impl Ownership {
     }
 }
 
-/// The cluster that the files are applied to, and by whom.
+/// The cluster that the files are applied to, and the caller who applies them.
 pub struct Target<'a> {
     pub context: &'a Context,
     pub channel: Channel,
@@ -74,13 +74,13 @@ pub struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Returns true at the admin socket, which needs neither a role nor approvals.
+    /// Returns true if connected through the admin socket, where no role or approval is required.
     pub fn is_local(&self) -> bool {
         self.caller.caller == "local"
     }
 }
 
-/// The request that makes a change.
+/// The request that applies a change.
 pub enum Action {
     Settings(Box<ChangeSettingsRequest>),
     PutIssuer(Box<PutIssuerRequest>),
@@ -116,12 +116,12 @@ pub enum Verb {
     Delete,
 }
 
-/// How far a change has come.
+/// The progress of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Status {
     Planned,
     Applied,
-    /// With the ID of the approval request.
+    /// Awaiting approval. Contains the ID of the approval request.
     Pending(String),
     Skipped(String),
     Failed(String),
@@ -131,11 +131,11 @@ pub struct Change {
     pub kind: Kind,
     pub verb: Verb,
     pub name: String,
-    /// The ID of an entry or grant, once it has one.
+    /// The ID of the entry or grant, once it has been assigned.
     pub id: String,
     pub fields: FieldChanges,
     pub action: Action,
-    /// Equal to the fingerprint of an approval request for the same change.
+    /// Fingerprint used to match this change to an approval request for the same change.
     pub fingerprint: String,
     /// Objects that must exist first.
     pub needs: Vec<(Kind, String)>,
@@ -184,9 +184,10 @@ pub fn fingerprint(kind: Kind, values: &Values) -> String {
 pub struct Plan {
     pub changes: Vec<Change>,
     pub unchanged: usize,
-    /// Number of objects that `--prune` would delete, if it was not given.
+    /// Number of objects that `--prune` would have deleted. Set only when the flag was not passed.
     pub unpruned: usize,
-    /// The first reason not to apply valid files. A dry run still shows the changes.
+    /// The first error that prevents the files from being applied even though they are valid. A dry run still shows the
+    /// changes.
     pub refusal: Option<Failure>,
     pub prunes: bool,
     prune_max: Option<usize>,
@@ -201,7 +202,8 @@ impl Plan {
         }
     }
 
-    /// Adds the creation or update of an object and returns it, unless the object already matches.
+    /// Adds a change that creates or updates an object, and returns the change. Does nothing if the object is already
+    /// up to date.
     pub fn put(
         &mut self,
         kind: Kind,
@@ -228,7 +230,7 @@ impl Plan {
         self.changes.last_mut()
     }
 
-    /// Adds the deletions of one kind, of which the files own `owned` objects.
+    /// Adds the deletions for one kind. `owned` is the number of objects of that kind owned by the files.
     pub fn prune(&mut self, kind: Kind, deletions: Vec<Change>, owned: usize) {
         if !self.prunes {
             self.unpruned += deletions.len();

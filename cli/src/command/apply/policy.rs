@@ -8,7 +8,7 @@ use super::invalid;
 use super::plan::{Action, Change, Kind, Names, Plan, Target, Values, Verb, fingerprint};
 use crate::command::policy;
 
-/// Line endings and trailing white space depend on the editor, and are not a change.
+/// Ignores differences in line endings and trailing whitespace, which depend on the editor.
 pub fn values(text: &str) -> Values {
     vec![("text", text.replace("\r\n", "\n").trim_end().to_owned())]
 }
@@ -39,7 +39,8 @@ pub async fn plan(
         names.insert("policy", &file)?;
         let name = format!("the policy in {file}");
         let new = policy::check_length(text, &name)?;
-        // The parser quotes the line that it rejects, and `policy_file` may name a credential.
+        // Check this before parsing, because parse errors quote the offending line and `policy_file` could point to a
+        // credential.
         if !new
             .lines()
             .any(|one| one.trim_start().starts_with("package"))
@@ -66,7 +67,7 @@ pub async fn plan(
     Ok(())
 }
 
-/// Removes the lines that both texts start or end with.
+/// Strips the leading and trailing lines that the two texts have in common.
 fn differing_lines(old: &str, new: &str) -> (String, String) {
     let (old, new) = (Vec::from_iter(old.lines()), Vec::from_iter(new.lines()));
     let (mut old, mut new) = (old.as_slice(), new.as_slice());

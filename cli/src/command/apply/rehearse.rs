@@ -1,4 +1,4 @@
-//! Dry runs of a plan: a server tries the changes on a copy of its state.
+//! Performs a dry run of a plan, in which a server applies the changes to a copy of its state.
 
 use mintmark_cli_common::planned_change::{at_stage, command, put_bundle, put_federation};
 use mintmark_client::failure::Failure;
@@ -11,7 +11,7 @@ use super::plan::{Action, Change, Kind, Status, Target, Verb};
 use crate::command::entry::dry_run;
 use crate::command::entry::warnings::{Outlook, print_warnings_with};
 
-/// Marks the changes that `execute` would fail or skip, and prints its warnings.
+/// Marks the changes that would fail or be skipped in `execute`, and prints the warnings it would produce.
 pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(), Failure> {
     let federations = |verb| {
         let is_wanted = |one: &&Change| (one.kind, one.verb) == (Kind::Federations, verb);
@@ -31,7 +31,7 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
         }
         entry_places.extend((change.kind == Kind::Entries).then_some(place));
     }
-    // The server evaluates only its present policy, so it must try a new one after everything else.
+    // The server only evaluates its current policy, so policy changes must come last in the dry run.
     others.sort_by_key(|(place, _)| {
         changes
             .get(*place)
@@ -40,7 +40,7 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
     let (other_places, others): (Vec<_>, Vec<_>) = others.into_iter().unzip();
     let checked = dry_run::check_all(&created, &updated, &deleted, &others, target.context).await?;
     let mut refusals = Vec::from_iter(changes.iter().map(|_| None));
-    // The plan has the entries in the same order: creations, updates, deletions.
+    // The plan lists entries in the same order: creations, then updates, then deletions.
     let of_others = other_places
         .into_iter()
         .zip(checked.other_refusals)

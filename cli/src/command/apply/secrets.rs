@@ -1,4 +1,4 @@
-//! The `secrets` section: which entries may read each secret. Values are never in the files.
+//! The `secrets` section, which specifies the entries that may read each secret. The files never contain secret values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::command::secret;
 #[serde(deny_unknown_fields)]
 pub struct SecretDocument {
     name: String,
-    /// All entries that may read it, by SPIFFE ID or entry ID.
+    /// All entries that may read the secret, identified by SPIFFE ID or entry ID.
     #[serde(deserialize_with = "null_as_default")]
     allow: Vec<String>,
 }
@@ -100,8 +100,8 @@ pub async fn plan(
 
 /// Returns the ID and SPIFFE ID of the entry that an item of `allow` refers to.
 ///
-/// A SPIFFE ID must be that of a declared entry. Otherwise anyone who may create an entry with it would receive the
-/// secret on the next run.
+/// A SPIFFE ID must belong to an entry declared in the files. Otherwise, anyone allowed to create an entry with that ID
+/// would receive the secret on the next run.
 fn resolve<'a>(
     item: &'a String,
     entries: &'a PlannedEntries,

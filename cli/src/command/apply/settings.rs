@@ -1,4 +1,5 @@
-//! The `settings` section. Its keys are the flags of `mintmark cluster settings`, which also parse the values.
+//! The `settings` section. Its keys correspond to the flags of `mintmark cluster settings`, and its values are parsed
+//! in the same way.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use super::plan::{Action, Kind, Names, Plan, Target, Values};
 use crate::command::cluster::settings::{SettingsArgs, new_issuer_warnings};
 use crate::command::entry::syntax_errors::describe_unknown_field;
 
-/// The lifetime that servers give long-lived JWT keys unless one is set.
+/// The default lifetime that servers use for long-lived JWT keys.
 const DEFAULT_JWT_KEY_LIFE: Duration = Duration::from_hours(90 * 24);
 
 pub async fn fetch(channel: Channel) -> Result<Settings, Failure> {
@@ -30,7 +31,7 @@ pub async fn fetch(channel: Channel) -> Result<Settings, Failure> {
     Ok(status.settings.unwrap_or_default())
 }
 
-/// Converts a key of `to_key_values`, such as `ttl.ca`, to the key in the files.
+/// Converts a key returned by `to_key_values`, such as `ttl.ca`, to the corresponding key in the files.
 pub fn file_key(key: &str) -> String {
     key.trim_start_matches("settings.").replace('.', "_")
 }
@@ -93,7 +94,7 @@ fn parse(flags: &[String]) -> Result<ChangeSettingsRequest, String> {
     })
 }
 
-/// Predicts the settings after a request.
+/// Computes the settings that would result from applying a request.
 fn updated(old: &Settings, request: &ChangeSettingsRequest) -> Settings {
     let (old, request) = (old.clone(), request.clone());
     let sorted = |list: TextList| {

@@ -102,7 +102,7 @@ pub async fn run(args: ExportArgs, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds the trust bundle and the configuration, as context for the leaves.
+/// Adds the trust bundle and the configuration, as context for the audit events.
 async fn add_bundle_and_config(
     args: &ExportArgs,
     files: &mut FilesByName,

@@ -1,4 +1,4 @@
-//! Prints audit events, either as one human-readable line or as the document that servers write to their log copies.
+//! Prints audit events, either as human-readable lines or in the document format that servers use for their log copies.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::names::{ANONYMOUS_ACTOR, Names, RECORDED_ANONYMOUS_ACTOR, Subject};
@@ -10,7 +10,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_state::erased::LOST_LEAF_ACTION;
 
-/// Number of characters shown of a serial number or hash.
+/// Number of characters to display for a serial number or hash.
 const SHORT_HEX_CHARS: usize = 16;
 
 /// Prints an event without contacting a server.
@@ -146,7 +146,7 @@ fn details(leaf: &wire::Leaf, name: &dyn Fn(&str) -> String) -> String {
     line
 }
 
-/// Names the fields that an update changed. The JSON output has their values.
+/// Lists the names of the fields changed by an update. Their values are included in the JSON output.
 fn changed_fields(change: &wire::Change) -> Option<String> {
     let fields = || change.fields.iter();
     let is_update = fields()
@@ -157,7 +157,7 @@ fn changed_fields(change: &wire::Change) -> Option<String> {
     (is_update && !names.is_empty()).then(|| names.join(", "))
 }
 
-/// Formats the selectors of a changed entry. Leaves in older formats do not record them.
+/// Formats the selectors of a changed entry. Events in older formats do not include selectors.
 fn selectors(entry: &wire::EntryChange) -> String {
     let listed = entry.selectors.len();
     let count = usize::try_from(entry.selector_count).unwrap_or(usize::MAX);

@@ -1,6 +1,7 @@
 //! Flags that select the log to read and its public key.
 //!
-//! When reading a copy, the user must supply the key. Only a server of the cluster is trusted to report it.
+//! When reading a copy of the log, the user must supply the public key. A reported key is trusted only if it comes from
+//! one of the cluster's servers.
 
 use std::path::PathBuf;
 
@@ -53,7 +54,7 @@ impl LogKeyArgs {
         LogSource::open(url_or_path, roots.transpose()?, &context.host)
     }
 
-    /// Parses `--vkey`, for cases with no other trusted source for the key.
+    /// Parses `--vkey`, which is required when there is no other trusted source for the key.
     pub fn required_verifier(&self) -> Result<NoteVerifier, Failure> {
         self.verifier()?.ok_or_else(|| {
             let what = "verification requires the log's public key";

@@ -113,7 +113,7 @@ impl ListArgs {
             since_ms: time(self.since),
             until_ms: time(self.until),
             held_at_ms: 0,
-            // One more shows whether the list is complete.
+            // Request one extra event to detect whether the list is truncated.
             limit: self
                 .limit
                 .or(self.latest)
@@ -125,7 +125,7 @@ impl ListArgs {
 
 pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(), Failure> {
     let mut query = args.query(context.now());
-    // An end of 0 means that there is none.
+    // An end time of 0 means that the range is unbounded.
     let has_end = query.until_ms != 0;
     if has_end && query.until_ms < query.since_ms {
         let [since, until] = [query.since_ms, query.until_ms].map(Timestamp::from_unix_millis);

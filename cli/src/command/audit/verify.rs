@@ -205,7 +205,7 @@ fn print_proof(proof: VerifiedProof, args: &VerifyArgs, context: &Context) -> Re
     Ok(())
 }
 
-/// Prints the result, or only a note if the events themselves were printed.
+/// Prints the verification result. If the events were already printed, prints only a short note instead.
 fn print_log(log: &VerifiedLog, printed: bool, context: &Context) -> Result<(), Failure> {
     let what = if log.with_leaves || log.checked == 0 {
         "leaves, all in order"

@@ -1,4 +1,4 @@
-//! `mintmark authority csr` and `import`: the two halves of a signing ceremony at an offline CA.
+//! `mintmark authority csr` and `import`: the two steps of a signing ceremony with an offline CA.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 /// Arguments of `mintmark authority csr`.
 #[derive(Debug, Args)]
 pub struct CsrArgs {
-    /// Discard the pending key and create another. A certificate for the old CSR can no longer be imported.
+    /// Discard the pending key and generate a new one. Certificates issued for the old CSR can no longer be imported.
     #[arg(long)]
     new_key: bool,
 }

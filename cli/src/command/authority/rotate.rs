@@ -1,6 +1,6 @@
 //! `mintmark authority rotate`: rotates authorities and reissues the SVIDs they signed.
 //!
-//! The cluster performs the rotation, so the command can be interrupted and repeated at any time.
+//! The rotation is performed by the cluster, so the command can be interrupted and rerun at any time.
 
 use std::time::Duration;
 
@@ -20,13 +20,14 @@ use mintmark_proto::mintmark::cluster::v1::replacement::{Part, Phase};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use tonic::transport::Channel;
 
-/// No server is reachable, although the rotation continues.
+/// Error code reported when no server is reachable. The rotation itself continues.
 const SERVERS_UNREACHABLE_CODE: &str = "MM-3540";
 /// The rotation was aborted while the command was waiting for it.
 const ABORTED_CODE: &str = "MM-3541";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum consecutive polling failures. A cluster that loses its leader recovers in less time.
+/// Maximum number of consecutive polling failures. This allows enough time for the cluster to recover from losing its
+/// leader.
 const FAILURES_MAX: u32 = 60;
 /// Maximum number of parties named in a progress line.
 const NAMED_MAX: usize = 3;
@@ -47,7 +48,7 @@ pub struct RotateArgs {
     /// Show the status of the current or most recent rotation, without starting one.
     #[arg(long, conflicts_with_all = ["kind", "keep_old", "pause", "abort"])]
     status: bool,
-    /// Pause the rotation. To resume, repeat the command that started it.
+    /// Pause the rotation. To resume, rerun the command that started it.
     #[arg(long, conflicts_with_all = ["kind", "keep_old", "wait", "abort"])]
     pause: bool,
     /// Abort the rotation without undoing completed steps.
@@ -157,7 +158,7 @@ async fn wait(first: wire::Replacement, context: &Context) -> Result<(), Failure
                     "the rotation has ended, and another one was started",
                 ));
             }
-            // This server has not yet learned of the rotation.
+            // This server is not yet aware of the rotation.
             Ok(_) => {}
             Err(_) if failures < FAILURES_MAX => failures += 1,
             Err(failure) => {
@@ -196,12 +197,12 @@ fn malformed() -> Failure {
     invalid_response_error("the server's response contains no rotation")
 }
 
-/// Returns the unreachable servers that a running rotation waits for.
+/// Returns the unreachable servers that are blocking a running rotation.
 async fn blocking_servers(replacement: &wire::Replacement, context: &Context) -> Vec<wire::Member> {
     if state_name(replacement) != "running" {
         return Vec::new();
     }
-    // The rotation itself is already known, and is shown even if this request fails.
+    // The rotation status has already been fetched, so it is still displayed if this request fails.
     let Ok(channel) = context.args.connect_server(&context.host).await else {
         return Vec::new();
     };

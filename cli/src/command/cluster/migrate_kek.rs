@@ -13,7 +13,7 @@ use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, Member, MigrateKek
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-/// Long enough for a key service to time out twice, and for the report to reach the responding server.
+/// Allows time for two key service timeouts, and for the result to reach the server being queried.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -27,7 +27,7 @@ pub struct MigrateKekArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Target {
-    /// All key services in `kek.services`. Each wraps its own copy.
+    /// All key services in `kek.services`. Each service wraps a separate copy of the key.
     KeyServices,
     /// The key file, credential or passphrase configured in `kek`.
     Local,
@@ -103,7 +103,7 @@ fn progress(member: &Member, requested_at_ms: i64, to_key_services: bool) -> Pro
     }
 }
 
-/// Returns the key services that wrap a member's KEK, as it last reported them.
+/// Returns the key services that wrap a member's KEK, according to the member's latest report.
 pub(super) fn service_names(member: &Member) -> Vec<&str> {
     let kek = member.health.iter().flat_map(|health| &health.kek);
     let copies = kek.flat_map(|kek| &kek.copies);

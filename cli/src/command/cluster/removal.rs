@@ -1,7 +1,7 @@
 //! `mintmark cluster remove`.
 //!
-//! It reports what the removal means for the quorum and for federation partners, but never prompts, because scripts
-//! remove servers too.
+//! The command reports how the removal affects the quorum and federation partners. It never prompts for confirmation,
+//! because it is also used in scripts.
 
 use clap::Args;
 use mintmark_cli_common::context::Context;
@@ -24,8 +24,8 @@ pub struct RemoveArgs {
     /// Treat the server's keys as compromised, and also rotate the trust domain key.
     #[arg(long)]
     compromised: bool,
-    /// Remove the server even if too few others are reachable. It stops issuing immediately, and leaves the cluster
-    /// when they return.
+    /// Remove the server even if too few other servers are reachable. It stops issuing immediately, and leaves the
+    /// cluster once they are back online.
     #[arg(long)]
     force: bool,
 }

@@ -64,7 +64,7 @@ pub struct SettingsArgs {
     /// Retention of denial events.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_denials: Option<RetentionArg>,
-    /// Retention of events for changes by operators and servers, and for node attestations.
+    /// Retention of audit events for node attestations and for changes made by operators and servers.
     #[arg(long, value_name = "DURATION|forever")]
     audit_keep_changes: Option<RetentionArg>,
     #[command(flatten)]
@@ -198,7 +198,7 @@ pub fn pq_name(settings: &Settings) -> &'static str {
     }
 }
 
-/// Formats the settings that have a value in the syntax of a configuration file.
+/// Formats the settings in configuration file syntax, omitting any that are unset.
 pub fn config_lines(settings: &Settings) -> Vec<String> {
     let set = to_key_values(settings)
         .into_iter()
@@ -250,7 +250,7 @@ pub async fn run(
     context.output.print_record(&record.and_lines(lines))
 }
 
-/// Returns warnings for a changed issuer, which external services compare exactly.
+/// Returns warnings if the issuer has changed, because external services require an exact match.
 pub fn new_issuer_warnings(before: &str, after: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     if before != after && !before.is_empty() {

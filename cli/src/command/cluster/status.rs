@@ -149,13 +149,13 @@ fn vault_line(status: &wire::Status) -> String {
         "open"
     };
     if status.data_key_outdated {
-        // The key is not replaced until an upgrade is finished.
+        // Key rotation is deferred while an upgrade is in progress.
         return format!("{is_open}; a removed server had its data key, so key rotation is pending");
     }
     is_open.to_owned()
 }
 
-/// Returns a line only while the trust-domain key is being replaced.
+/// Returns the status line for a trust-domain key rotation, if one is in progress.
 fn trust_domain_key_line(status: &wire::Status) -> Option<String> {
     status.trust_domain_key_outdated.then(|| {
         let waits_for = &status.trust_domain_key_waits_for;
@@ -169,7 +169,7 @@ fn trust_domain_key_line(status: &wire::Status) -> Option<String> {
     })
 }
 
-/// Returns a line only while the cluster is split.
+/// Returns the status line for a split cluster, or `None` if the cluster is not split.
 fn split_line(status: &wire::Status) -> Option<String> {
     let part = status.other_parts.first()?;
     let wire::OtherPart {
@@ -185,7 +185,7 @@ fn split_line(status: &wire::Status) -> Option<String> {
     ))
 }
 
-/// Returns a line only during an upgrade.
+/// Returns the status line for an upgrade, if one is in progress.
 fn upgrade_line(status: &wire::Status) -> Option<String> {
     match UpgradeProgress::from_status(status) {
         UpgradeProgress::Finished => None,
@@ -201,7 +201,7 @@ fn upgrade_line(status: &wire::Status) -> Option<String> {
     }
 }
 
-/// Describes the clock, and whether it or the cluster's time blocks issuance.
+/// Describes the server's clock, and whether issuance is blocked by the clock or by the cluster time.
 fn clock_line(status: &wire::Status) -> String {
     let mut line = format!(
         "{}, {} ms from the voters' median",

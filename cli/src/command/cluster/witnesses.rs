@@ -23,10 +23,10 @@ pub struct WitnessesArgs {
     /// C2SP tlog-policy file that lists the witnesses, their URLs and the required quorum.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
-    /// Action to take when the witness quorum is missing for too long (default with --policy: observe).
+    /// Action to take when the witness quorum is unavailable for too long (default with --policy: observe).
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// How long the witness quorum may be missing before --mode takes effect (initially 10m).
+    /// How long the witness quorum may be unavailable before --mode takes effect (initially 10m).
     #[arg(long = "timeout", alias = "limit", value_name = "DURATION")]
     limit: Option<Seconds>,
     /// In strict mode, how long SVIDs are still renewed after the timeout (initially 24h).
@@ -34,7 +34,7 @@ pub struct WitnessesArgs {
     grace: Option<Seconds>,
 }
 
-/// The consequence of a missing witness quorum.
+/// The action to take when the witness quorum is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {
     /// Do not request cosignatures.

@@ -1,7 +1,7 @@
 //! Checks entries for likely mistakes.
 //!
-//! An entry that no workload can ever match is rejected before anything is sent. One that works, but perhaps not for
-//! the intended workloads, is created with a warning.
+//! An entry that can never match a workload is rejected before any request is sent. An entry that is valid but might
+//! not match the intended workloads is created with a warning.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub fn check_usable(entry: &EntryDocument, now: Timestamp) -> Result<(), Failure
     Ok(())
 }
 
-/// Rejects selectors that no process can have.
+/// Rejects selectors that can never match a process.
 pub fn check_selectors(entry: &EntryDocument) -> Result<(), Failure> {
     let texts = entry.selectors.iter().map(ToString::to_string);
     let wrong: Vec<(String, String)> = texts
@@ -71,7 +71,8 @@ fn unlikely_token_selectors(entries: &[EntryDocument]) -> BTreeSet<String> {
     reasons.map(|why| format!("warning: {why}")).collect()
 }
 
-/// Returns a single warning for all entries that only SPIRE agents can serve, since an import may have thousands.
+/// Returns one combined warning for the entries that can only be served by SPIRE agents, since an import may contain
+/// thousands of them.
 fn of_spire(entries: &[EntryDocument]) -> Option<String> {
     let mut foreigners = BTreeSet::new();
     let mut count = 0_usize;

@@ -1,8 +1,8 @@
 //! `entry apply` and `entry diff`: manage entries declaratively from files.
 //!
-//! All files are read and validated before anything is sent. Entries are created and updated before others are deleted,
-//! so no workload is left without an identity in between. Applying is idempotent, and the output reports which
-//! workloads gain an identity, lose one, or keep one that the files do not describe.
+//! All files are read and validated before any request is sent. Creates and updates run before deletes, so no workload
+//! is temporarily left without an identity. Applying is idempotent. The output reports which workloads gain or lose an
+//! identity, and which retain an identity that is not defined in the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ pub struct EntryFilesArgs {
         required_unless_present = "unflagged_files"
     )]
     files: Vec<PathBuf>,
-    /// Positional form of --file, since the flag is easy to forget.
+    /// Positional alternative to --file, for users who omit the flag.
     #[arg(value_name = "FILE|DIR", hide = true)]
     unflagged_files: Vec<PathBuf>,
     /// Also delete entries that are not in the files, except those created by join tokens or by `mintmark dev`.
@@ -64,12 +64,12 @@ pub struct ApplyArgs {
     /// is greater).
     #[arg(long, value_name = "COUNT", requires = "prune")]
     prune_max: Option<usize>,
-    /// Show the changes, warnings and errors of a real run without changing anything.
+    /// Preview the changes, warnings and errors without applying anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// The changes that were made, or would be in a dry run.
+/// The changes that were applied or, in a dry run, would be applied.
 #[derive(Debug, Default, Serialize)]
 struct ApplySummary {
     dry_run: bool,
@@ -82,7 +82,7 @@ struct ApplySummary {
     /// The changed fields of each updated entry, by entry ID.
     #[serde(skip)]
     differences: BTreeMap<String, FieldChanges>,
-    /// Whether a change was rejected, which means that there was something to change.
+    /// Whether any change was rejected. If so, the cluster was not already up to date.
     #[serde(skip)]
     has_failed: bool,
 }
@@ -98,7 +98,7 @@ pub async fn run(
     let changes = args.entry_files_args.changes(client, context).await?;
     let refused = safeguards::find_unsafe_change(&changes, args.prune_max);
     if args.dry_run {
-        // An unsafe plan is still listed, because reviewing it is the next step.
+        // Print the plan even if it is unsafe, because the user needs to review it.
         let (planned, outlook, failure) = Box::pin(rehearse(changes, refused, context)).await?;
         planned.print(context)?;
         print_warnings_with(&planned.changed(), &outlook, context).await;
@@ -113,7 +113,8 @@ pub async fn run(
     failure.map_or(Ok(()), Err)
 }
 
-/// Returns what `make` would. A `failure` that is already known stops the real run before it sends anything.
+/// Dry-run equivalent of `make`. If `failure` is already set, no changes are checked, because a real run would stop
+/// before sending any request.
 async fn rehearse(
     changes: EntryChanges,
     mut failure: Option<Failure>,
@@ -263,7 +264,7 @@ impl EntryFilesArgs {
     }
 }
 
-/// Rejects entries that can never match, and reports those that are left out or created again.
+/// Rejects entries that can never match a workload, and reports entries that will be skipped or recreated.
 pub fn check_changes(changes: &EntryChanges, context: &Context) -> Result<(), Failure> {
     for entry in &changes.expired {
         let id = &entry.spiffe_id;
@@ -351,7 +352,8 @@ async fn make(
         let entries: Vec<_> = changes.update.into_iter().map(|one| one.entry).collect();
         applied.updated = requests::collect_results(outcomes, &entries, "update", &mut failure);
     }
-    // Skip deletions after a failure: the failed entry may have been a replacement.
+    // Skip deletions after a failure, because the failed entry may have been meant to replace an entry that is about to
+    // be deleted.
     if failure.is_none() && !changes.delete.is_empty() {
         let ids = changes.delete.iter().map(|entry| entry.id.clone());
         let (gone, end) = requests::delete(client, ids.collect()).await;
@@ -402,7 +404,7 @@ impl ApplySummary {
         context.output.print_lines(&text)
     }
 
-    /// Returns the summary line, or `None` if every change was rejected, which the error already reports.
+    /// Returns the summary line, or `None` if every change was rejected. In that case, the error message is sufficient.
     fn summary(&self) -> Option<String> {
         let changed = self.created.len().saturating_add(self.updated.len());
         let changed = changed.saturating_add(self.deleted.len());

@@ -1,4 +1,4 @@
-//! Asks a server which changes it would refuse.
+//! Validates changes on the server without applying them.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::planned_change::at_stage;
@@ -17,14 +17,14 @@ use super::requests::{self, DELETED_MAX, batches};
 
 #[derive(Debug, Default)]
 pub struct DryRun {
-    /// The error of the real run for each created, updated and deleted entry, in this order.
+    /// The error, if any, that a real run would return for each created, updated and deleted entry, in that order.
     pub refusals: Vec<Option<Failure>>,
-    /// The same for each change to another kind of object.
+    /// The error, if any, that a real run would return for each change to an object other than an entry.
     pub other_refusals: Vec<Option<Status>>,
     pub agents: AgentsByParent,
 }
 
-/// Tries changes without making them. Each update comes with the revision that it expects, or 0.
+/// Validates changes without applying them. Each update is paired with its expected revision, or 0.
 pub async fn check(
     created: &[EntryDocument],
     updated: &[(EntryDocument, i64)],
@@ -34,7 +34,7 @@ pub async fn check(
     check_all(created, updated, deleted, &[], context).await
 }
 
-/// Tries changes to objects other than entries, and returns the server's refusal of each.
+/// Validates changes to objects other than entries, and returns the server's error, if any, for each change.
 pub async fn check_others(
     changes: impl IntoIterator<Item = Change>,
     context: &Context,
@@ -44,7 +44,7 @@ pub async fn check_others(
     Ok(checked.other_refusals)
 }
 
-/// As [`check`], together with changes to other objects.
+/// Like [`check`], but also validates changes to other objects.
 pub async fn check_all(
     created: &[EntryDocument],
     updated: &[(EntryDocument, i64)],
@@ -69,7 +69,8 @@ pub async fn check_all(
     let mut other_refusals = Vec::from_iter(others.iter().map(|_| None));
     let mut requests = to_requests(created, updated, deleted)?;
     requests.extend((requests.is_empty() && !others.is_empty()).then(Default::default));
-    // A later stage depends on all the entries, which no request has if they are split.
+    // Later stages depend on the full set of entries, so they cannot be checked if the entries are split across
+    // requests.
     let is_whole = requests.len() <= 1;
     let is_sent = |one: &&OtherChange| is_whole || one.stage() == Stage::First;
     let sent = Vec::from_iter(others.iter().filter(is_sent).cloned());
@@ -143,7 +144,8 @@ fn warn_about_access(needs_approval: bool, is_read_only: bool) {
     }
 }
 
-/// Returns as few requests as fit, because the server starts each one from its present state.
+/// Packs the changes into as few requests as possible, because the server checks each request independently against its
+/// current state.
 fn to_requests(
     created: &[EntryDocument],
     updated: &[(EntryDocument, i64)],

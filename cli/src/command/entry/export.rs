@@ -11,7 +11,7 @@ use serde::{Serialize, Serializer};
 
 use super::document::EntryDocument;
 
-/// An entry without the fields that servers manage or that have their default value.
+/// An entry with server-managed and default-valued fields omitted.
 pub struct ExportedEntry<'a>(pub &'a EntryDocument);
 
 impl Serialize for ExportedEntry<'_> {
@@ -38,7 +38,7 @@ impl Serialize for ExportedEntry<'_> {
     }
 }
 
-/// Removes the entries of join tokens, and sorts the others.
+/// Removes entries created by join tokens and sorts the rest.
 pub fn select_and_sort(entries: &mut Vec<EntryDocument>) {
     entries.retain(|entry| !is_join_token_alias(&entry.id));
     entries.sort_by(|one, other| {

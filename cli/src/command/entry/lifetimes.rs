@@ -1,6 +1,6 @@
 //! Warns when a requested SVID TTL exceeds the cluster's maximum.
 //!
-//! This is advisory: servers cap the TTL at the limit of their authorities
+//! The warning is only advisory, because servers cap the TTL at the maximum that their authorities allow
 //! (`mintmark_identity::validity`).
 
 use std::time::Duration;

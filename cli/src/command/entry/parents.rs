@@ -1,6 +1,6 @@
 //! Resolves the short forms of a parent ID, and warns when no agent can serve a new or planned entry.
 //!
-//! The check is advisory, since an agent may attest, or an alias be registered, a moment later.
+//! The check is advisory, since an agent may attest or an alias may be registered shortly afterwards.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +21,11 @@ use tonic::transport::Channel;
 use super::document::EntryDocument;
 use crate::command::agent::find_agent;
 
-/// Maximum number of parents to check. Even a file with thousands of entries has few.
+/// Maximum number of parents to check. Even files with thousands of entries have only a few distinct parents.
 const PARENTS_MAX: usize = 20;
-/// Children of the server are node aliases, which no agent serves.
+/// Entries whose parent is the server are node aliases, which are not served by agents.
 const SERVER_PATH: &str = "/spire/server";
-/// Children of an issuer are workloads that present a token and need no agent.
+/// Entries whose parent is an issuer are for workloads that authenticate with a token and do not need an agent.
 pub const ISSUER_PATH_PREFIX: &str = "/spire/issuer/";
 /// Maximum number of agents to search for a similar name.
 const AGENTS_MAX: i32 = 500;
@@ -54,7 +54,7 @@ pub async fn resolve_parent(input: &str, context: &Context) -> Result<String, Fa
     Ok(spiffe_id_from_wire(&find_agent(&channel, &agent).await?))
 }
 
-/// Asks which agents serve these existing entries.
+/// Fetches the agents that serve the given existing entries.
 pub async fn fetch_agents(entries: &[EntryDocument], context: &Context) -> AgentsByParent {
     let mut agents = AgentsByParent::new();
     let Ok(channel) = context.args.connect_server(&context.host).await else {
@@ -141,7 +141,7 @@ async fn node_names(channel: &Channel) -> Vec<String> {
     sights.into_values().flat_map(|sight| sight.names).collect()
 }
 
-/// Suggests the most similar name, or the only one.
+/// Returns the name most similar to `parent`. If there is only one name, it is always returned.
 fn meant<'a>(parent: &str, names: &'a [String]) -> Option<&'a str> {
     match names {
         [only] => Some(only),

@@ -21,7 +21,7 @@ use super::document::EntryDocument;
 const PAGE_SIZE: i32 = 500;
 /// Maximum bytes of entries per request: half of the server's limit.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// Maximum number of pages to fetch, which covers more entries than a cluster can hold.
+/// Maximum number of pages to fetch. This is enough for more entries than a cluster can store.
 const PAGES_MAX: usize = 100_000;
 /// Maximum number of entries deleted per request.
 pub const DELETED_MAX: usize = 10_000;
@@ -68,7 +68,7 @@ pub fn batches(entries: Vec<types::Entry>) -> Vec<Vec<types::Entry>> {
     batches
 }
 
-/// Creates entries. Those from a file get IDs that `entry apply` recognizes later.
+/// Creates entries. Entries from a file are assigned IDs that `entry apply` can recognize later.
 pub async fn create(
     client: &mut EntryClient<Channel>,
     entries: &[EntryDocument],
@@ -115,7 +115,7 @@ pub async fn update(
     .await
 }
 
-/// Deletes entries and returns the IDs of those deleted.
+/// Deletes entries and returns the IDs of the entries that were deleted.
 pub async fn delete(
     client: &mut EntryClient<Channel>,
     ids: Vec<String>,
@@ -197,7 +197,7 @@ pub fn collect_results(
     entries
 }
 
-/// Builds the error for one refused item. `name` is the entry's ID for a deletion, and otherwise its SPIFFE ID.
+/// Builds the error for a rejected item. `name` is the entry ID for deletions and the SPIFFE ID otherwise.
 pub fn refusal(
     verb: &str,
     name: &str,
@@ -211,8 +211,8 @@ pub fn refusal(
     advise(Failure::from_status(&operation, status), verb, existing)
 }
 
-/// Replaces the generic advice for an error code with advice specific to entries. For example, a developer may create
-/// short-lived entries, which the server's permission error does not mention.
+/// Replaces the generic hint for an error code with an entry-specific hint. For example, the server's permission error
+/// does not mention that developers are allowed to create short-lived entries.
 fn advise(refused: Failure, verb: &str, existing: Option<&types::Entry>) -> Failure {
     if let Some(existing) = existing.filter(|_| refused.exit() == Exit::Conflict) {
         let id = &existing.id;

@@ -1,6 +1,6 @@
 //! Refuses to apply valid files that appear to be outdated or incomplete.
 //!
-//! Each error names the flag or line with which the user can confirm the change.
+//! Each error tells the user which flag or line to use to confirm the change.
 
 use mintmark_client::failure::{Exit, Failure};
 
@@ -8,7 +8,8 @@ use super::changes::{EntryChanges, EntryUpdate};
 
 /// Number of entries that --prune may always delete by default, so that routine changes work in small clusters.
 const PRUNE_LIMIT_FLOOR: usize = 10;
-/// By default, --prune may also delete one in this many entries. A truncated file would omit more.
+/// Divisor for the default --prune limit, which is a fraction of the eligible entries. A truncated file would exceed
+/// this limit.
 const PRUNE_LIMIT_DIVISOR: usize = 4;
 /// Returns the reason to reject the changes, if any.
 pub fn find_unsafe_change(changes: &EntryChanges, prune_max: Option<usize>) -> Option<Failure> {

@@ -1,4 +1,4 @@
-//! The warnings about created and updated entries. Real runs and dry runs share them.
+//! Warnings about created and updated entries, shared by real runs and dry runs.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::federation::{federated_names, warn_about_unknown_domains};
@@ -7,7 +7,7 @@ use super::document::EntryDocument;
 use super::parents::AgentsByParent;
 use super::{advice, lifetimes, local_selectors, parents};
 
-/// The parts of the cluster that a dry run would have changed.
+/// The agents and federation changes that would result from applying the changes in a dry run.
 #[derive(Debug, Default)]
 pub struct Outlook {
     pub agents: AgentsByParent,

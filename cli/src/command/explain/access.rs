@@ -1,4 +1,4 @@
-//! Shows who can obtain an identity or a secret, and by which path.
+//! Shows who can obtain an identity or a secret, and how.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{OutputFormat, Record};
@@ -41,7 +41,7 @@ pub async fn run(target: Target, context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Describes a path, whose first step is its origin.
+/// Describes an access path. The first step is the path's origin.
 fn describe_path(path: &wire::AccessPath) -> Option<Record> {
     let (origin, steps) = path.steps.split_first()?;
     let step = |step: &wire::AccessStep| {

@@ -1,6 +1,6 @@
 //! `mintmark federation create`.
 //!
-//! The command is safe to repeat. An existing bundle is replaced only if it fails to authenticate the endpoint.
+//! The command is idempotent. An existing bundle is replaced only if the endpoint cannot be authenticated with it.
 
 use std::path::PathBuf;
 
@@ -170,7 +170,7 @@ fn skipped_key_warnings(source: &str, skipped: &[SkippedKey]) -> Vec<String> {
         .collect()
 }
 
-/// Warns about the keys of a bundle that workloads will not receive. `source` names where the bundle came from.
+/// Warns about keys in a bundle that will not be delivered to workloads. `source` describes where the bundle came from.
 pub fn warn_about_unusable_keys(source: &str, bundle: &Bundle, skipped: &[SkippedKey]) {
     let unportable = bundle.clone().remove_unportable_keys();
     let unportable = Vec::from_iter(unportable.iter().map(ToString::to_string));
@@ -221,10 +221,11 @@ async fn federate(
         }
     }
     if args.bundle.is_none() {
-        // Prefer the existing bundle, which has more than an invitation's authorities, such as JWT keys.
+        // Prefer the existing bundle, because it contains data that an invitation lacks, such as JWT keys.
         update(&mut client, wanted.clone(), false, context).await?;
         let refreshed = refresh(&mut client, domain).await;
-        // During a mere outage, an old invitation must not bring back authorities that the partner has since revoked.
+        // If the endpoint is merely unreachable, an old invitation must not restore authorities that the partner has
+        // since revoked.
         let needs_bundle = |failure: &Failure| is_trust_problem(failure.reason());
         if bundle.is_none() || !refreshed.as_ref().is_err_and(needs_bundle) {
             return refreshed;
@@ -234,7 +235,7 @@ async fn federate(
     refresh(&mut client, domain).await
 }
 
-/// Has the servers fetch a bundle now.
+/// Triggers an immediate bundle fetch on the servers.
 pub async fn refresh(
     client: &mut TrustDomainClient<Channel>,
     domain: &TrustDomain,
@@ -298,7 +299,7 @@ pub async fn update(
     updated.map_err(|refused| Failure::from_status(&operation, &refused))
 }
 
-/// Sets a static bundle for a trust domain with no endpoint. It changes only when an operator replaces it.
+/// Sets a static bundle for a trust domain that has no endpoint. The bundle changes only when an operator replaces it.
 async fn set_bundle(
     args: &AcceptArgs,
     bundle: Option<Bundle>,

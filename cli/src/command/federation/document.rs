@@ -1,4 +1,4 @@
-//! The output form of a federated trust domain.
+//! The output representation of a federated trust domain.
 
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
@@ -57,7 +57,7 @@ pub fn describe(domain: &wire::Domain) -> Record {
     record.and_lines(failure.into_iter().flatten().chain(dropped))
 }
 
-/// Describes the keys that workloads do not receive, or have lost since `before`.
+/// Describes the keys that are not delivered to workloads, or that have been removed since `before`.
 pub fn key_warnings(domain: &wire::Domain, before: Option<&wire::Domain>) -> Vec<String> {
     let name = &domain.trust_domain;
     let dropped = domain.dropped_keys.iter();

@@ -1,8 +1,9 @@
 //! The text form of an invitation.
 //!
-//! An invitation is one line that is also a valid `mintmark federation create` command, as earlier releases expect. It
-//! comes from another organization, so [`parse_invitation`] reads it as data: it accepts only the options that
-//! [`format_invitation`] writes, and never a file name or a global option.
+//! An invitation is a single line. For compatibility with earlier releases, it is also a valid
+//! `mintmark federation create` command. Because it comes from another organization, [`parse_invitation`] treats it as
+//! data and accepts only the options that [`format_invitation`] writes. File names and global options are never
+//! accepted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -28,8 +29,8 @@ pub fn format_invitation(invitation: &Invitation) -> String {
     )
 }
 
-/// Returns the endpoint and the initial bundle of an invitation from `expected`. The operator names that trust domain,
-/// because otherwise one partner could replace the authorities of another.
+/// Returns the endpoint and initial bundle from an invitation issued by `expected`. The operator must specify this
+/// trust domain, so that a partner cannot replace another partner's authorities.
 pub fn parse_invitation(
     text: &str,
     expected: &TrustDomain,

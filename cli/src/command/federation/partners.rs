@@ -1,7 +1,7 @@
 //! Tells operators how a command will affect federation partners, before it changes anything.
 //!
-//! The bundle endpoint does not authenticate its clients, so partners are known in two ways: as the trust domains that
-//! this one federates with, and as the addresses that poll the endpoint. A cluster with neither prints nothing.
+//! The bundle endpoint does not authenticate its clients, so partners are inferred from two sources: the federated
+//! trust domains, and the addresses that poll the endpoint. If there are none of either, nothing is printed.
 
 use mintmark_cli_common::federation::{SEND_INVITATION, name_partners};
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
@@ -15,14 +15,14 @@ use tonic::transport::Channel;
 /// How a command replaces the active authorities.
 #[derive(Debug, Clone, Copy)]
 pub enum AuthorityChange {
-    /// The successors wait until partners have fetched them.
+    /// The new authorities are not activated until partners have fetched them.
     Planned,
-    /// A key may be stolen, so its successor does not wait. The value is the kind of that key, or X.509 for all keys.
+    /// A key may be compromised, so its replacement is activated immediately. The value is the kind of the compromised
+    /// key, or X.509 if all keys are affected.
     Compromise(AuthorityKind),
 }
 
-/// Prints the effect of `change` on partners. It never fails, because it must not delay an
-/// emergency response.
+/// Prints the effect of `change` on partners. This function never fails, so that it cannot delay an emergency response.
 pub async fn announce_to_operator(channel: Channel, change: AuthorityChange) {
     let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let request = wire::ListDomainsRequest::default();

@@ -42,7 +42,7 @@ pub struct CreateArgs {
         conflicts_with = "file"
     )]
     until: Option<EndTime>,
-    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
+    /// Deadline for confirming the grant before it lapses, as a date or a duration such as 90d.
     #[arg(long, value_name = "TIME", conflicts_with = "file")]
     review_by: Option<EndTime>,
     /// Justification to store in the grant (default: --reason).
@@ -118,7 +118,7 @@ impl GrantFileEntry {
             .any(EndTime::is_relative)
     }
 
-    /// Validates the grant, and gives it a new ID.
+    /// Validates the grant and assigns it a new ID.
     pub fn grant(self, now: Timestamp, entropy: &dyn Entropy) -> Result<Grant, String> {
         let role: OperatorRole = self.role.parse().map_err(|e| format!("{e}"))?;
         let scope = match self.scope {

@@ -1,7 +1,8 @@
-//! Keeps the authorities of SPIRE and of this cluster in each other's bundles.
+//! Synchronizes authorities between SPIRE's trust bundle and this cluster's trust bundle.
 //!
-//! Only this cluster's own authorities are sent to SPIRE. Revocation is permanent, so an imported authority is revoked
-//! only if the server that it came from no longer has it. An old file or another server proves nothing.
+//! Only this cluster's own authorities are sent to SPIRE. Because revocation is permanent, an imported authority is
+//! revoked only if it has been removed from the server that it was imported from. Its absence from a file, which may be
+//! outdated, or from a different server is not sufficient.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::planned_change::command;
@@ -32,8 +33,8 @@ use super::report::ImportReport;
 const REVOKED: &str = "it is revoked in this cluster";
 
 impl Importer<'_> {
-    /// Imports and revokes authorities according to SPIRE's bundle, and sends this cluster's to `spire`, if given. A
-    /// failed step does not prevent the others.
+    /// Imports and revokes authorities to match SPIRE's bundle, and sends this cluster's authorities to `spire`, if
+    /// given. If a step fails, the remaining steps still run.
     pub(super) async fn authorities(
         &self,
         own: &Bundle,
@@ -91,7 +92,7 @@ impl Importer<'_> {
             }
         } else {
             let now = append(self.channel.clone(), &missing, operation, &self.limited).await?;
-            // The servers also omit revoked authorities that they no longer list.
+            // The servers also skip authorities that were revoked and are no longer listed.
             let mut still = MissingAuthorities::between(theirs, &now).names();
             still.retain(|name| added.contains(name));
             for name in &still {
@@ -125,7 +126,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Revokes an imported authority that SPIRE has removed, and reports any other withdrawal that only one side knows.
+    /// Revokes an imported authority that SPIRE has removed. Any other revocation or taint that exists on only one side
+    /// is reported as a conflict.
     async fn follow_withdrawal(
         &self,
         authority: &Authority,
@@ -179,7 +181,8 @@ impl Importer<'_> {
     }
 }
 
-/// Refuses a bundle whose certificates name another trust domain, whatever the bundle itself claims.
+/// Rejects a bundle whose certificates belong to another trust domain, regardless of the trust domain declared in the
+/// bundle.
 pub(super) fn check_trust_domain(bundle: &types::Bundle, own: &TrustDomain) -> Result<(), Failure> {
     let mut certificates = bundle.x509_authorities.iter();
     match certificates.find_map(|one| other_trust_domain_of(&one.asn1, own)) {
@@ -193,7 +196,7 @@ pub(super) fn check_trust_domain(bundle: &types::Bundle, own: &TrustDomain) -> R
     }
 }
 
-/// Returns whether the bundle marks an authority as tainted, or `None` if it does not contain it.
+/// Returns whether an authority is marked as tainted in the bundle, or `None` if the authority is not in the bundle.
 fn taint_in(bundle: &types::Bundle, authority: &Authority) -> Option<bool> {
     if authority.kind() == AuthorityKind::X509 {
         let mut certificates = bundle.x509_authorities.iter();
@@ -260,7 +263,7 @@ impl MissingAuthorities {
         missing
     }
 
-    /// Removes the authorities that the servers would omit, and returns their names with the reasons.
+    /// Removes the authorities that the servers would skip, and returns the name of each with the reason.
     fn remove_unusable(
         &mut self,
         known: &[Authority],
@@ -290,7 +293,8 @@ impl MissingAuthorities {
         removed
     }
 
-    /// Refuses malformed and unportable authorities as the servers do, so that a dry run fails too.
+    /// Rejects malformed and non-portable authorities using the same rules as the servers, so that a dry run fails in
+    /// the same way as a real run.
     fn check_portable(&self) -> Result<(), Failure> {
         let refused = |cause: &dyn std::error::Error| {
             Failure::new(

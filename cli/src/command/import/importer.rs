@@ -11,6 +11,7 @@ use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::bundle::{Bundle, JwtAuthority};
+use mintmark_identity::clock::Timestamp;
 use mintmark_identity::federation::EndpointUrl;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_identity::validity::{DurationText, longest_svid_ttl};
@@ -38,7 +39,7 @@ pub struct Importer<'a> {
     pub context: &'a Context,
     /// The context for requests that carry SPIRE's data.
     pub limited: Context,
-    /// Names the SPIRE server; empty for files.
+    /// Name of the SPIRE server, or empty when importing from files.
     pub source: String,
     pub allow_roles: bool,
     pub dry_run: bool,
@@ -91,7 +92,7 @@ impl Importer<'_> {
                 Failure::new("MM-3790", Exit::Usage, what).with_reason(why)
             });
             if let Some(endpoint) = known.get(domain) {
-                // A bundle that the servers fetch is newer than SPIRE's copy.
+                // If the servers fetch the bundle themselves, their copy is newer than SPIRE's.
                 match endpoint.is_some() || self.has_same_keys(served.ok()).await? {
                     true => report.unchanged += 1,
                     false => report.record_conflict(format!(
@@ -118,7 +119,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Returns the status with which a server would refuse a change.
+    /// Returns the error status if a server would reject the change.
     pub(super) async fn try_change(
         &self,
         change: Option<Change>,
@@ -127,7 +128,8 @@ impl Importer<'_> {
         Ok(refusals.into_iter().flatten().next())
     }
 
-    /// Returns true if this cluster's bundle of the same trust domain has the same X.509 and JWT authorities.
+    /// Returns true if this cluster's bundle for the same trust domain contains the same X.509 and JWT authorities as
+    /// `theirs`.
     async fn has_same_keys(&self, theirs: Option<Bundle>) -> Result<bool, Failure> {
         let Some(theirs) = theirs else {
             return Ok(false);
@@ -150,38 +152,7 @@ impl Importer<'_> {
         failure: &mut Option<Failure>,
     ) -> Result<(), Failure> {
         let now = self.context.now();
-        let origin = EntryOrigin::from_path(Path::new("spire"));
-        let mut wanted = Vec::new();
-        let mut seen = BTreeSet::new();
-        for entry in entries {
-            if let Some(why) = entry_skip_reason(&entry, domain, now) {
-                report.record_skipped(entry.spiffe_id, why);
-                continue;
-            }
-            let wire = match entry.to_wire() {
-                Ok(wire) => wire,
-                Err(failure) => {
-                    report.record_skipped(
-                        entry.spiffe_id,
-                        format!("{}: {}", failure.message(), failure.reason()),
-                    );
-                    continue;
-                }
-            };
-            let selectors = BTreeSet::from_iter(entry.selector_texts());
-            if !seen.insert((entry.spiffe_id.clone(), entry.parent_id.clone(), selectors)) {
-                let why =
-                    "an earlier entry in the input has the same SPIFFE ID, parent and selectors";
-                report.record_skipped(entry.spiffe_id, why);
-                continue;
-            }
-            wanted.push(DesiredEntry {
-                source_file: "SPIRE".to_owned(),
-                origin,
-                revision: 0,
-                entry: EntryDocument::from_wire(&wire),
-            });
-        }
+        let wanted = importable(entries, domain, now, report);
         let channel = self.channel.clone();
         let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let existing =
@@ -198,7 +169,7 @@ impl Importer<'_> {
             ));
         }
         let new = changes.create.into_iter().map(|one| one.entry);
-        // The servers would refuse these, and fail the import.
+        // Skip admin entries unless they are allowed, because the servers would reject them and the import would fail.
         let (new, admins): (Vec<_>, Vec<_>) = new.partition(|one| self.allow_roles || !one.admin);
         for entry in admins {
             let why =
@@ -233,7 +204,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Notes the imported entries that get less here than they specify. An import may have thousands, so they are counted.
+    /// Warns about imported entries whose settings cannot be fully honored. The warnings are aggregated, since an
+    /// import may contain thousands of entries.
     async fn note_limited_entries(&self, report: &mut ImportReport) {
         let mut note = |problem: &str, is_affected: &dyn Fn(&EntryDocument) -> bool| {
             let affected = report.entries.iter().filter(|entry| is_affected(entry));
@@ -258,7 +230,48 @@ impl Importer<'_> {
     }
 }
 
-/// Reports the requested entries that are not among the imported ones.
+/// Returns the entries that can be imported, and reports the others as skipped.
+fn importable(
+    entries: Vec<EntryDocument>,
+    domain: &TrustDomain,
+    now: Timestamp,
+    report: &mut ImportReport,
+) -> Vec<DesiredEntry> {
+    let origin = EntryOrigin::from_path(Path::new("spire"));
+    let mut wanted = Vec::new();
+    let mut seen = BTreeSet::new();
+    for entry in entries {
+        if let Some(why) = entry_skip_reason(&entry, domain, now) {
+            report.record_skipped(entry.spiffe_id, why);
+            continue;
+        }
+        let wire = match entry.to_wire() {
+            Ok(wire) => wire,
+            Err(failure) => {
+                report.record_skipped(
+                    entry.spiffe_id,
+                    format!("{}: {}", failure.message(), failure.reason()),
+                );
+                continue;
+            }
+        };
+        let selectors = BTreeSet::from_iter(entry.selector_texts());
+        if !seen.insert((entry.spiffe_id.clone(), entry.parent_id.clone(), selectors)) {
+            let why = "an earlier entry in the input has the same SPIFFE ID, parent and selectors";
+            report.record_skipped(entry.spiffe_id, why);
+            continue;
+        }
+        wanted.push(DesiredEntry {
+            source_file: "SPIRE".to_owned(),
+            origin,
+            revision: 0,
+            entry: EntryDocument::from_wire(&wire),
+        });
+    }
+    wanted
+}
+
+/// Reports the entries that were submitted but not imported.
 fn record_refused(requested: Vec<EntryDocument>, report: &mut ImportReport) {
     let key = |entry: &EntryDocument| {
         let selectors = BTreeSet::from_iter(entry.selector_texts());
@@ -272,7 +285,8 @@ fn record_refused(requested: Vec<EntryDocument>, report: &mut ImportReport) {
     }
 }
 
-/// Validates a relationship as the servers do, so that a dry run reports the same.
+/// Validates a relationship using the same rules as the servers, so that a dry run reports the same errors as a real
+/// run.
 fn check_relationship(
     wanted: &types::FederationRelationship,
     own: &TrustDomain,
@@ -289,7 +303,7 @@ fn check_relationship(
     }
 }
 
-/// Returns the part of a federated bundle that workloads would receive, and reports the other keys.
+/// Returns the subset of a federated bundle that would be delivered to workloads, and reports the excluded keys.
 fn served_part(wire: &types::Bundle, report: &mut ImportReport) -> Result<Bundle, String> {
     let mut bundle = Bundle::try_from(wire).map_err(|error| error.full_message())?;
     for key in bundle.remove_unportable_keys() {

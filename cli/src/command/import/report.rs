@@ -103,7 +103,7 @@ impl ImportReport {
     }
 }
 
-/// Lists the first few names, and counts the others.
+/// Formats the first few names, followed by a count of the rest.
 pub fn shortened(names: &[String]) -> String {
     let first = names.iter().take(NAMED_MAX).cloned();
     let first = first.collect::<Vec<_>>().join(", ");

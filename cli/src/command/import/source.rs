@@ -42,12 +42,12 @@ pub struct SpireRecords {
     /// The server's trust domain, or `None` if the records came from files.
     pub trust_domain: Option<String>,
     pub entries: Vec<EntryDocument>,
-    /// Bundles of its own and of federated trust domains.
+    /// The bundles of the server's own trust domain and of federated trust domains.
     pub bundles: Vec<types::Bundle>,
     pub relationships: Vec<types::FederationRelationship>,
-    /// The unusable keys of bundle documents, each with the reason.
+    /// Unusable keys found in bundle documents, with the reason why each was skipped.
     pub skipped_keys: Vec<(String, String)>,
-    /// The lists whose last page in the files announces another one.
+    /// The lists that are incomplete because their last page in the files has a next-page token.
     pub incomplete_lists: BTreeSet<&'static str>,
 }
 
@@ -70,7 +70,7 @@ impl SpireRecords {
         bundles.find(|bundle| bundle.trust_domain == domain.as_str())
     }
 
-    /// Reports the parts of the input that no later step sees.
+    /// Reports the parts of the input that are dropped before the import steps run.
     pub fn report_omissions(&self, own: &TrustDomain, report: &mut ImportReport) {
         for (key, reason) in &self.skipped_keys {
             report.record_skipped(key, reason);
@@ -155,8 +155,8 @@ impl SpireRecords {
         Ok(())
     }
 
-    /// Adds the output of `bundle show -format spiffe`, which names no trust domain. Only its certificates may reveal a
-    /// partner's.
+    /// Adds the output of `bundle show -format spiffe`, which does not include a trust domain name. If it is actually a
+    /// partner's bundle, this can only be detected from its certificates.
     fn add_own_document(
         &mut self,
         fields: Map<String, Value>,
@@ -318,8 +318,8 @@ fn parse_text(text: &str, own: &TrustDomain, records: &mut SpireRecords) -> Resu
     }
 }
 
-/// Connects to a SPIRE server that runs as `expected_uid`, or by default as root or the current user. Any local user can
-/// create SPIRE's default socket while its directory is missing.
+/// Connects to a SPIRE server that runs as `expected_uid` (by default, root or the current user). The check is needed
+/// because any local user can create SPIRE's default socket if its directory is missing.
 pub async fn connect(
     socket: &Path,
     expected_uid: Option<u32>,
@@ -354,7 +354,7 @@ fn is_trusted_user(uid: u32, expected_uid: Option<u32>, own_uid: u32) -> bool {
     expected_uid.map_or(uid == 0 || uid == own_uid, |expected| uid == expected)
 }
 
-/// Names a SPIRE server by its host and socket, because SPIRE has no stable identifier.
+/// Builds a name for a SPIRE server from its host and socket, because SPIRE has no stable identifier.
 pub fn server_name(socket: &Path, context: &Context) -> String {
     let host = context.host.machine_name().unwrap_or_default();
     let socket = std::path::absolute(socket).unwrap_or_else(|_| socket.to_owned());

@@ -1,4 +1,4 @@
-//! The form of an incident in output and in evidence files.
+//! The representation of an incident in command output and evidence files.
 
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;

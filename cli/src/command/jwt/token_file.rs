@@ -36,7 +36,7 @@ pub struct TokenFile {
 }
 
 impl TokenFile {
-    /// Parses the owner and mode by the rules of `mintmark export`.
+    /// Parses the owner and mode in the same way as `mintmark export`.
     pub fn new(path: PathBuf, owner: Option<&str>, mode: Option<&str>) -> Result<Self, Failure> {
         let with_help =
             |failure: Failure| failure.with_next_step("see `mintmark jwt fetch --help`");
@@ -147,7 +147,8 @@ impl TokenRequest<'_> {
     }
 }
 
-/// Converts a fetch error. Acting for a user requires a delegation from that user, so a new entry would not help.
+/// Converts a fetch error to a failure. Acting on behalf of a user requires a delegation from that user, so creating an
+/// entry would not help in that case.
 pub fn token_fetch_failure(spiffe_id: Option<&SpiffeId>, error: &ClientError) -> Failure {
     let is_person = spiffe_id.is_some_and(|id| id.operator().is_some());
     match error {

@@ -1,4 +1,5 @@
-//! The shell commands that install a connected cluster's agents, and give the servers credentials for its API.
+//! Shell commands that install a connected cluster's agents and provide the servers with credentials for its Kubernetes
+//! API.
 //!
 //! The names of the release and of its Secret must match the Helm chart.
 

@@ -1,6 +1,6 @@
 //! Setup instructions for each supported relying party.
 //!
-//! The instructions contain no secrets, and trust exactly one identity and one audience.
+//! The instructions contain no secrets, and configure the service to trust exactly one identity and one audience.
 
 use clap::ValueEnum;
 use mintmark_cli_common::oidc::{GOOGLE_SUBJECT_BYTES_MAX, role_name};
@@ -14,7 +14,7 @@ const AZURE_NAME_MIN: usize = 3;
 const AZURE_NAME_MAX: usize = 120;
 /// Maximum length of a file name or a Keycloak client ID, with room for an extension.
 const OTHER_NAME_MAX: usize = 250;
-/// Number of hexadecimal digits that keep adapted names distinct.
+/// Number of hexadecimal hash digits used to keep sanitized names unique.
 const HASH_DIGITS: usize = 8;
 
 /// A service that can trust JWT-SVIDs.
@@ -99,7 +99,7 @@ impl RelyingParty {
         matches!(self, Self::Azure)
     }
 
-    /// Returns the maximum length in bytes of the issuer, subject and audience, where the service documents one.
+    /// Returns the service's documented length limits, if any, for the issuer, subject and audience, in bytes.
     pub const fn claim_bytes_max(self) -> [Option<usize>; 3] {
         match self {
             Self::Aws => [Some(255); 3],
@@ -109,8 +109,8 @@ impl RelyingParty {
         }
     }
 
-    /// Returns the name of the role, credential or client. If the service would reject the usual name, it is adapted,
-    /// and a hash of the SPIFFE ID keeps it distinct from those of similar IDs.
+    /// Returns the name of the role, credential or client. If the service would reject the default name, the name is
+    /// sanitized and a hash of the SPIFFE ID is added to avoid collisions with similar IDs.
     pub fn object_name(self, subject: &SpiffeId) -> String {
         let name = role_name(subject);
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';

@@ -1,6 +1,7 @@
 //! The built-in functions that a policy can call.
 //!
-//! Each is a pure function of its arguments and the event, so every server and `policy try` get the same result.
+//! Every built-in is a pure function of its arguments and the event, so results are identical on all servers and in
+//! `policy try`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use regorus::unstable::BUILTINS;
 use regorus::{Engine, Value};
 
-/// The function groups that release 0.3 lacks.
+/// The function groups that are not available in release 0.3.
 const SINCE_RELEASE_0_4: [&str; 10] = [
     "base64",
     "base64url",
@@ -31,7 +32,7 @@ pub fn names() -> Vec<&'static str> {
     names
 }
 
-/// Returns the number of arguments, unless it is variable.
+/// Returns the number of arguments that the function takes, unless it is variadic.
 pub fn arity(name: &str) -> Option<usize> {
     BUILTINS.get(name).map(|(_, arity)| usize::from(*arity))
 }
@@ -49,7 +50,7 @@ pub fn needs_unicode(pattern: &str) -> bool {
     (has_class || pattern.contains("(?i")) && !pattern.contains("-u")
 }
 
-/// Replaces the interpreter's functions that read the clock, draw random numbers or differ from OPA's.
+/// Overrides the interpreter's built-ins that read the clock, generate random numbers or behave differently from OPA's.
 pub fn install(engine: &mut Engine, now_ns: Arc<AtomicI64>) -> anyhow::Result<()> {
     let now = move |_: Vec<Value>| Ok(Value::from(now_ns.load(Ordering::Relaxed)));
     engine.add_extension("time.now_ns".to_owned(), 0, Box::new(now))?;

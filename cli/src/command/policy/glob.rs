@@ -1,7 +1,7 @@
 //! `glob.match` and `glob.quote_meta`, as OPA defines them.
 //!
-//! The interpreter's versions use file name patterns. They ignore `:` as a delimiter, and treat `**` as `*` unless it is
-//! a whole path segment, so a rule would silently miss selectors and SPIFFE IDs.
+//! The interpreter's implementations use file name patterns. They do not treat `:` as a delimiter, and they treat `**`
+//! as `*` unless it is a whole path segment. A rule could therefore silently fail to match selectors and SPIFFE IDs.
 
 use anyhow::{Context as _, bail};
 use regex::{Regex, escape};

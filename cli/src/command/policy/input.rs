@@ -67,7 +67,7 @@ fn sample(action: &str, fields: &[(&str, &str)]) -> PolicyEvent {
     )
 }
 
-/// Returns ordinary actions, on which a policy should not fail.
+/// Returns sample events for typical actions, which any policy should evaluate without error.
 pub fn samples() -> [PolicyEvent; 4] {
     [
         sample("entry.create", &ENTRY),
@@ -90,7 +90,7 @@ pub fn shape() -> Value {
 /// A part of `input`.
 #[derive(Debug, Clone)]
 pub struct InputRef {
-    /// As in Rego, such as `input.entry.selectors[_]`.
+    /// The path in Rego syntax, such as `input.entry.selectors[_]`.
     pub path: String,
     pub shape: Value,
 }
@@ -135,7 +135,7 @@ impl InputRef {
         })
     }
 
-    /// Explains why comparing with this value always has the same result.
+    /// Returns an explanation if a type mismatch makes a comparison with `value` always true or always false.
     pub fn type_problem(&self, value: &Value) -> Option<String> {
         let (own, other) = (kind(&self.shape), kind(value));
         // A comparison with null is a common test for presence.
@@ -147,13 +147,13 @@ impl InputRef {
         })
     }
 
-    /// Explains why this part never equals the value.
+    /// Returns an explanation if this part of the input can never equal `value`.
     pub fn value_problem(&self, value: &Value) -> Option<String> {
         self.type_problem(value)
             .or_else(|| self.text_problem(value.as_str()?, false))
     }
 
-    /// Explains why this string never equals the text, or never starts with it.
+    /// Returns an explanation if this string can never equal `text` or, for a prefix match, can never start with it.
     pub fn text_problem(&self, text: &str, is_prefix: bool) -> Option<String> {
         let path = &self.path;
         let fits = |value: &str| value == text || is_prefix && value.starts_with(text);

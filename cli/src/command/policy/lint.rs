@@ -1,7 +1,7 @@
-//! Finds mistakes in a policy's syntax tree, including those in rules that no past event would have reached.
+//! Lints a policy's syntax tree, which also finds mistakes in rules that no past event would have triggered.
 //!
-//! Only a call that always fails is an error, and only if `deny` or `approvals` depends on it. Everything else is a
-//! warning, because the policy may still give correct results.
+//! A finding is an error only if it is a call that always fails and `deny` or `approvals` depends on that call. All
+//! other findings are warnings, because the policy may still produce correct results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use super::input::{InputRef, kind, shape};
 use super::rego::{APPROVALS, DENY};
 use super::{builtins, glob};
 
-/// The value of an expression, as far as it is known without an event.
+/// The statically known value of an expression.
 #[derive(Debug, Clone)]
 enum Known {
     Input(InputRef),
@@ -96,7 +96,7 @@ fn unused(name: &str) -> String {
     format!("the rule `{name}` has no effect; {hint}")
 }
 
-/// Returns the name of a function or rule, such as `regex.match`, up to its first variable part.
+/// Returns the name of a function or rule, such as `regex.match`, truncated at the first non-constant segment.
 fn dotted_name(expr: &Expr) -> String {
     match expr {
         Expr::RefDot { refr, field, .. } => format!("{}.{}", dotted_name(refr), field.0.text()),
@@ -205,7 +205,7 @@ impl Linter {
         self.variables = outer;
     }
 
-    /// Declares the variables of a pattern, which hide any outer ones.
+    /// Declares the variables in a pattern, shadowing any outer variables with the same name.
     fn bind(&mut self, pattern: &Expr, value: Option<Known>) {
         match pattern {
             Expr::Var { span, .. } => self.bind_name(span, value),

@@ -86,7 +86,7 @@ fn judge_event(engine: &mut Engine, event: &PolicyEvent) -> Result<PolicyVerdict
     let deny = read_rule::<Vec<String>>(engine, DENY)?;
     let approvals = read_rule::<Vec<u32>>(engine, APPROVALS)?;
     if deny.is_none() && approvals.is_none() {
-        // Otherwise a misspelled rule would silently allow everything.
+        // Fail here, because a misspelled rule name would otherwise silently allow every action.
         return Err(format!(
             "it has no `{DENY} contains …` or `{APPROVALS} contains …` rule"
         ));

@@ -1,4 +1,4 @@
-//! Checks a new policy, by reading it and by evaluating it for sample events.
+//! Checks a new policy through static analysis and by evaluating it against sample events.
 
 use mintmark_access::site_policy::{PolicyEvent, PolicyReview};
 

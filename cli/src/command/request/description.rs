@@ -46,7 +46,8 @@ pub fn describe(request: &ActionRequest) -> Record {
     }
 }
 
-/// Describes a request, and why it cannot succeed if one of the obstacles is its own.
+/// Describes a request. If one of `obstacles` applies to the request, the description includes the reason why it cannot
+/// succeed.
 pub fn describe_checked(request: &ActionRequest, obstacles: &[Obstacle]) -> Record {
     let own = obstacles.iter().find(|one| one.request_id == request.id);
     describe(request).and(record! {
@@ -55,8 +56,8 @@ pub fn describe_checked(request: &ActionRequest, obstacles: &[Obstacle]) -> Reco
     })
 }
 
-/// Summarizes an action for a table cell. Entry changes need their second line to be meaningful, and settings and
-/// policies are too long to show in full.
+/// Summarizes an action for a table cell. The summary of an entry change is only meaningful with the second line
+/// included, and settings and policies are too long to show in full.
 fn headline(action: &[String]) -> String {
     let is_entry = |line: &&String| line.starts_with("spiffe://");
     match action {
@@ -86,8 +87,8 @@ pub fn state_name(request: &ActionRequest) -> &'static str {
     }
 }
 
-/// Describes a request from the bytes that approvers sign. User-supplied text is escaped so that it cannot forge a
-/// line.
+/// Builds the description of a request from the bytes that approvers sign. User-supplied text is escaped to prevent
+/// line injection.
 pub fn words(request: &ActionRequest) -> Result<Vec<String>, Failure> {
     let lines = describe_request(&request.action, &request.changes);
     let lines = lines.map(|lines| lines.iter().map(|line| to_one_line(line)).collect());

@@ -41,11 +41,11 @@ struct ExportedRequest {
     expires_at_ms: i64,
     /// The encoded command.
     action: String,
-    /// The encoded before-and-after diff. Requests that were opened before format 7 have none.
+    /// The encoded before-and-after diff. Empty for requests that were opened before format 7.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     changes: String,
     approvals: Vec<ExportedApproval>,
-    /// Public key of the log, to be compared with the one obtained from the cluster's operators.
+    /// Public key of the audit log. Compare it with the key obtained from the cluster's operators.
     log_key: String,
 }
 
@@ -117,7 +117,7 @@ pub fn verify(file: &Path, vkey: Option<&str>, context: &Context) -> Result<(), 
     };
     let exported: ExportedRequest =
         serde_json::from_str(&text).map_err(|error| altered(error.to_string()))?;
-    // Reject non-canonical encodings, but ignore line endings, which email may change.
+    // Reject non-canonical encodings, but ignore line endings, which may change when the file is sent by email.
     let written = serde_json::to_string_pretty(&exported);
     if !written.is_ok_and(|written| written.lines().eq(text.lines())) {
         return Err(altered("its text was reformatted or edited".to_owned()));
@@ -215,8 +215,8 @@ fn decode_hex(text: &str) -> Result<Vec<u8>, String> {
 }
 
 impl ExportedApproval {
-    /// Verifies the signature over the action, made either directly or as a WebAuthn assertion that also covers the
-    /// client data.
+    /// Verifies the signature over the action. This is either a direct signature or a WebAuthn assertion, which also
+    /// covers the client data.
     fn verify_signature(
         &self,
         key: &[u8],

@@ -1,7 +1,7 @@
-//! Identifies the requester to approvers, and advises requesters who try to approve their own request.
+//! Shows approvers who made a request, and provides a hint to requesters who try to approve their own request.
 //!
-//! A name is shown next to the SPIFFE ID, never instead of it. Approvers sign the ID, whereas the name is only reported
-//! by the servers.
+//! The requester's name is only ever shown alongside the SPIFFE ID, because approvers sign the ID but the name is
+//! merely reported by the servers.
 
 use mintmark_cli_common::context::Context;
 use mintmark_client::connect::send_request;
@@ -33,7 +33,7 @@ async fn find_name(requester: &str, context: &Context) -> Option<String> {
     (!name.is_empty()).then(|| to_one_line(&name))
 }
 
-/// Explains what to do after a denied self-approval, where a different role would not help.
+/// Adds a hint to the error for a denied self-approval, which cannot be resolved by granting a different role.
 pub fn add_self_approval_hint(failure: Failure, request: &ActionRequest) -> Failure {
     if !failure.reason().contains(&code::OUT_OF_ROLE.to_string()) {
         return failure;

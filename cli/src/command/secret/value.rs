@@ -1,7 +1,7 @@
 //! Reads and prints the value of a secret.
 //!
-//! A value is bytes. Only a single line of text is altered: its line break and encoding come from the editor or shell.
-//! Warnings describe a value without quoting it.
+//! Values are arbitrary bytes. Input is normalized only if it is a single line of text, because its line break and
+//! encoding were chosen by the editor or shell. Warnings never include the value.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use mintmark_governance::workload_secret::SECRET_VALUE_MAX;
 use mintmark_identity::text::decode_text;
 use nix::sys::stat::{SFlag, fstat};
 
-/// The longest input that can become a valid value: a line in UTF-16, with a byte order mark and CRLF.
+/// Maximum input size that can yield a valid value: a UTF-16 line with a byte order mark and CRLF.
 const INPUT_BYTES_MAX: usize = 2 * (SECRET_VALUE_MAX + 3);
 
 /// The source of a secret's value.
@@ -24,7 +24,7 @@ pub struct SecretValueArgs {
     /// Read the value from a file, or - for standard input.
     #[arg(short, long, default_value = "-", value_name = "FILE")]
     file: PathBuf,
-    /// Store the input byte for byte, even if it is a single line with a line break.
+    /// Store the input byte for byte, without removing the trailing newline from a single line.
     #[arg(long)]
     raw: bool,
 }
@@ -60,7 +60,7 @@ impl SecretValueArgs {
             let typed = typed.map_err(|error| unusable().with_cause(&error))?;
             return Ok(typed.as_bytes().to_vec());
         }
-        // The input may be endless, like /dev/urandom.
+        // Limit the read, because an input such as /dev/urandom never ends.
         let mut source = context.open(&self.file)?.take(INPUT_BYTES_MAX as u64 + 1);
         let mut input = Vec::new();
         source.read_to_end(&mut input).map_err(|error| {
@@ -75,11 +75,11 @@ fn unusable() -> Failure {
     Failure::new("MM-3880", Exit::Usage, "the value was not stored")
 }
 
-/// Returns the value that the input most likely stands for, and a warning if that is doubtful.
+/// Returns the value that the user most likely intended, with a warning if the input looks suspicious.
 fn interpret(input: &[u8]) -> (Vec<u8>, Option<&'static str>) {
     if let Some(text) = decode_marked_text(input) {
         let line = without_line_break(text.as_bytes());
-        // Two random bytes can look like a UTF-16 mark, but the rest will then not decode to ASCII.
+        // Binary data can start with a UTF-16 byte order mark by chance, but then the rest will not decode to ASCII.
         if is_line(line) && (line.is_ascii() || input.starts_with(b"\xef\xbb\xbf")) {
             let doubt = "the input starts with a byte order mark; the value is its line of text in UTF-8, without the mark";
             return (line.to_vec(), Some(doubt));
@@ -115,7 +115,7 @@ fn without_line_break(input: &[u8]) -> &[u8] {
     line.or_else(|| input.strip_suffix(b"\n")).unwrap_or(input)
 }
 
-/// Returns true for one line of text in UTF-8 or Latin-1.
+/// Returns true if the input is a single line of UTF-8 or Latin-1 text.
 fn is_line(bytes: &[u8]) -> bool {
     let is_text = |c: char| c == '\t' || !c.is_control();
     match std::str::from_utf8(bytes) {
@@ -139,7 +139,8 @@ fn doubt_about_file(input: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Writes the exact bytes to a pipe or file. A terminal gets only text, followed by a line break.
+/// Writes the value unchanged to a pipe or file. On a terminal, prints the value only if it is text, and appends a
+/// newline.
 pub fn print_value(value: &[u8], context: &Context) -> Result<(), Failure> {
     let mut output = io::stdout();
     if !output.is_terminal() {

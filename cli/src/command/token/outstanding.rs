@@ -1,7 +1,7 @@
 //! `mintmark token list`, `show` and `mintmark token delete`.
 //!
-//! A token's ID is its SHA-256, as in the audit log. A token that is given on the command line is hashed here, so it is
-//! neither sent to the server nor repeated in a message.
+//! A token's ID is its SHA-256 hash, as in the audit log. Tokens passed on the command line are hashed locally, so they
+//! are never sent to the server or echoed in messages.
 
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::join_token::token_id;
@@ -106,7 +106,7 @@ fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failur
     Ok(hash.unwrap_or_else(|| Sha256::digest(input).to_vec()))
 }
 
-/// Tries every token, so that one that was used or has expired does not leave the others valid.
+/// Attempts to revoke every token, so that a used or expired token does not prevent the others from being revoked.
 pub async fn revoke(channel: Channel, inputs: &[String], context: &Context) -> Result<(), Failure> {
     let mut known = fetch_tokens(channel.clone()).await?;
     let mut client = ClusterClient::new(channel);

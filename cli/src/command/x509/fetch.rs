@@ -96,7 +96,7 @@ pub async fn run(args: FetchArgs, context: &Context) -> Result<(), Failure> {
         };
     }
     let mut client = workload_api::client(&context.args, &context.host).await?;
-    // The agent does not respond while it is unable to issue a pending identity.
+    // The agent delays its response until it can issue a pending identity.
     let update = tokio::time::timeout(REQUEST_TIMEOUT, with_waiting_notice(client.fetch_x509()))
         .await
         .unwrap_or(Err(ClientError::Timeout(REQUEST_TIMEOUT)))
@@ -120,7 +120,7 @@ async fn follow(layout: &FileLayout, context: &Context) -> Result<(), Failure> {
         match event {
             Event::Value(update) => {
                 let update = update.to_update();
-                // The requested identity may still arrive. One that fails verification ends the command.
+                // The requested identity may arrive in a later update. If it fails verification, the command exits.
                 if let Err(missing) = layout.selected_identities(&update) {
                     complaints.warn_once(&missing, "waiting for it");
                 } else {
@@ -149,8 +149,8 @@ struct PrintedSvid {
     line: String,
 }
 
-/// Prints only new SVIDs, since the agent resends all of them with each update. Also reports removed identities, whose
-/// files may be reused by others.
+/// Prints only new SVIDs, since the agent resends all of them with each update. Also reports removed identities,
+/// because their file names may be reused for other identities.
 fn stream(
     svids: Vec<FetchedSvid>,
     printed: &mut Vec<PrintedSvid>,

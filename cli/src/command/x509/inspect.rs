@@ -24,7 +24,7 @@ pub fn run(file: &Path, context: &Context) -> Result<(), Failure> {
     print_certificates(records.collect::<Result<_, _>>()?, context)
 }
 
-/// Prints a list of certificates. Humans get the detail view of each.
+/// Prints a list of certificates. Human-readable output shows each certificate in detail.
 pub fn print_certificates(records: Vec<Record>, context: &Context) -> Result<(), Failure> {
     if context.output.is_machine_readable() {
         return context.output.print_records(records, "certificates");

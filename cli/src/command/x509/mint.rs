@@ -24,7 +24,7 @@ pub async fn run(
     output_dir: Option<&Path>,
     context: &Context,
 ) -> Result<(), Failure> {
-    // Parse only to report errors early. As in SPIRE, the request carries the ID in the CSR.
+    // Parse the ID only to report errors early. As in SPIRE, it is sent to the server in the CSR.
     spiffe_id_to_wire("--spiffe-id", id)?;
     let unusable = |e: &dyn std::error::Error| {
         Failure::new("MM-3425", Exit::Usage, "cannot create the CSR").with_cause(e)

@@ -10,9 +10,9 @@ use mintmark_identity::validity::longest_svid_ttl;
 
 use crate::command::entry::lifetimes;
 
-/// A smaller difference is request latency.
+/// Differences below this threshold are attributed to request latency.
 const LATENCY_TOLERANCE: Duration = Duration::from_secs(5);
-/// A smaller difference may be clock skew between this machine and the servers.
+/// Differences below this threshold may be caused by clock skew between this machine and the servers.
 const SKEW_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// Prints and returns the warnings for an SVID that expires at `expires_at`, in Unix seconds.

@@ -49,13 +49,13 @@ extern "C" fn record() {
     });
 }
 
-/// Returns true if this process was started with the signal ignored, as `nohup` does for `SIGHUP`.
+/// Returns true if the signal was ignored when this process started, as `SIGHUP` is under `nohup`.
 pub fn was_ignored(signal: c_int) -> bool {
     let inherited = INHERITED.get();
     inherited.is_some_and(|inherited| inherited.ignored & (1 << signal) != 0)
 }
 
-/// Makes the command start with the state that this process inherited.
+/// Configures the command to start with the state that this process inherited.
 pub fn pass_on(command: &mut Command) {
     // SAFETY: `restore` does not allocate or lock, and makes only async-signal-safe calls.
     unsafe { command.pre_exec(restore) };

@@ -15,7 +15,7 @@ const CANNOT_START: &str = "MM-3131";
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
 
-/// Prints the error, and returns the exit code that a shell or `env` would.
+/// Prints the error and returns the same exit code as a shell or `env`.
 pub fn report(program: &OsStr, error: &io::Error, disk: &dyn Disk) -> u8 {
     let program = program.to_string_lossy();
     // The failure is only printed, so its `Exit` has no effect.

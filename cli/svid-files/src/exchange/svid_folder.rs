@@ -131,7 +131,7 @@ impl<'a> SvidFolder<'a> {
         Ok(paths)
     }
 
-    /// Points the command's environment to the files.
+    /// Sets the command's environment variables to the file paths.
     pub fn set_variables(&self, command: &mut Command, svid: &ExchangedSvid) {
         let folder = std::path::absolute(&self.path).unwrap_or_else(|_| self.path.clone());
         command.env("MINTMARK_SPIFFE_ID", &svid.spiffe_id);

@@ -1,6 +1,6 @@
 //! Obtains a job's platform token.
 //!
-//! Only sources that the platform set up for the job are used, and tokens never appear in errors.
+//! Tokens are read only from sources that the platform configured for the job, and never appear in error messages.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,16 +15,16 @@ use mintmark_runtime::http::address::WebAddress;
 use mintmark_runtime::http::web::{Retries, WebClient};
 use serde::Deserialize;
 
-/// Variables with the GitHub Actions token endpoint and its credential.
+/// Environment variables that contain the GitHub Actions token endpoint and its credential.
 const GITHUB_URL_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_URL";
 const GITHUB_TOKEN_VARIABLE: &str = "ACTIONS_ID_TOKEN_REQUEST_TOKEN";
-/// Variable that the guide uses for the token in GitLab.
+/// Environment variable that holds the token in the guide's GitLab example.
 const ID_TOKEN_VARIABLE: &str = "MINTMARK_ID_TOKEN";
-/// Path at which the guide mounts the token in Kubernetes.
+/// Token mount path in the guide's Kubernetes example.
 const MOUNTED_TOKEN_PATH: &str = "/var/run/secrets/mintmark/token";
 /// Timeout for requests to GitHub.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// A job should outlast a brief outage of the token service.
+/// Retry so that a brief outage of the token service does not fail the job.
 const RETRIES: Retries = Retries {
     attempts: 8,
     within: Duration::from_secs(60),

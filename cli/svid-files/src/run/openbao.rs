@@ -1,7 +1,7 @@
 //! Reads secrets from a Vault or OpenBao server that trusts this process's identity (`mintmark oidc setup`).
 //!
 //! The process logs in with a JWT-SVID and needs no other credential. Its leases are renewed while the command runs and
-//! revoked when it exits. Of a response, only errors, warnings and field names are printed.
+//! revoked when it exits. Only errors, warnings and field names from server responses are ever printed.
 
 mod lease;
 mod settings;
@@ -37,12 +37,13 @@ const LEASE_EXPIRED: &str = "MM-3883";
 /// Timeout per request, from connecting to the last byte.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
-/// Covers a short election. A repeated read may create a second credential, which is revoked with the token.
+/// Retries for long enough to ride out a short leader election. A retried read may create a second credential, which is
+/// revoked along with the token.
 const RETRIES: Retries = Retries {
     attempts: 5,
     within: HTTP_TIMEOUT,
 };
-/// Pauses while a performance standby responds with 412, because the login has not reached it yet.
+/// Retry delays for when a performance standby responds with 412 because the login has not been replicated to it yet.
 const REPLICATION_PAUSES_MS: [u64; 3] = [250, 750, 2000];
 
 /// The response to a login or token renewal.
@@ -96,7 +97,7 @@ pub struct OpenBaoSession {
 }
 
 impl OpenBaoSession {
-    /// Logs in to the one server that all references to `products` share.
+    /// Logs in to the server, which must be the same for all `products`.
     pub async fn log_in(
         args: &OpenBaoArgs,
         products: &[Product],
@@ -177,8 +178,8 @@ impl OpenBaoSession {
         Err(failure)
     }
 
-    /// Returns the API path for one that is written as for `vault kv get`. Any token with access to the mount may look
-    /// it up.
+    /// Converts a `vault kv get` style path to its API path. The mount lookup is permitted for any token with access to
+    /// the mount.
     async fn kv2_path(&self, path: &str) -> Option<String> {
         let lookup = format!("sys/internal/ui/mounts/{path}");
         let response = self.server.request(&lookup, None, Some(&self.token));
@@ -311,7 +312,7 @@ impl Server {
             .ca_file
             .map(|file| read_certificates(&file, context));
         let roots = match roots.transpose() {
-            // With plain HTTP, the file matters only if a standby redirects to HTTPS.
+            // With plain HTTP, the CA file is needed only if a standby redirects to HTTPS.
             Err(_) if !settings.address.is_https() => Some(Vec::new()),
             roots => roots?,
         };

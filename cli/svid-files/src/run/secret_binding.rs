@@ -1,4 +1,4 @@
-//! Parses `VARIABLE=SECRET` arguments, and checks that a value fits into its variable.
+//! Parses `VARIABLE=SECRET` arguments, and checks that each value can be stored in an environment variable.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -14,7 +14,7 @@ use thiserror::Error;
 /// Linux limits `NAME=VALUE` with its terminating NUL to this many bytes (`MAX_ARG_STRLEN`).
 const VARIABLE_BYTES_MAX: usize = 128 * 1024;
 
-/// The product that a reference names. Both have the same API, so this selects only defaults.
+/// The product specified in a secret reference. Both products have the same API, so this affects only the defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Product {
     Vault,
@@ -119,7 +119,7 @@ impl SecretBinding {
     }
 }
 
-/// Warns about a variable that is bound to different secrets, of which the command gets only one.
+/// Warns if a variable is bound to several different secrets, since the command receives only one of them.
 pub fn check_distinct<'a>(bindings: impl Iterator<Item = &'a SecretBinding>) {
     let mut sources = BTreeMap::new();
     for SecretBinding { variable, source } in bindings {
@@ -134,7 +134,7 @@ pub fn check_distinct<'a>(bindings: impl Iterator<Item = &'a SecretBinding>) {
     }
 }
 
-/// Returns the products that the bindings refer to, each once.
+/// Returns the distinct products that the bindings refer to.
 pub fn products<'a>(bindings: impl Iterator<Item = &'a SecretBinding>) -> Vec<Product> {
     let mut products = Vec::new();
     for binding in bindings {

@@ -24,10 +24,10 @@ use crate::temporary::{SHARED_MEMORY, create_private_directory, parent_directori
 /// Initial delay between retries.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Maximum delay while no agent is listening. These retries cost the servers nothing.
+/// Maximum reconnection delay while no agent is listening. These retries put no load on the servers.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(2);
-/// How long a file outlives its agent: the default TTL of an SVID. An agent that was banned while it was down exits
-/// without telling its workloads.
+/// How long a file is kept while the agent is unavailable, equal to the default SVID TTL. An agent that was banned
+/// while it was down exits without notifying its workloads.
 const AGENT_ABSENCE_MAX: Duration = Duration::from_secs(3600);
 
 /// The secret files of one command.
@@ -123,7 +123,7 @@ impl SecretFile {
     }
 }
 
-/// A series of failed attempts to get a secret.
+/// A series of failed attempts to fetch a secret.
 #[derive(Default)]
 struct Outage {
     agent_absent_since: Option<Instant>,
@@ -132,7 +132,7 @@ struct Outage {
 impl Outage {
     /// Records a failure, and returns true if the file must be removed.
     fn record(&mut self, failure: &Failure) -> bool {
-        // Every response of an agent has an error code.
+        // Errors returned by an agent always include an error code.
         let is_absent =
             failure.exit() == Exit::Unavailable && find_error_code(failure.reason()).is_none();
         let since = self.agent_absent_since.unwrap_or_else(Instant::now);
@@ -148,7 +148,7 @@ impl Outage {
     }
 }
 
-/// Warns about a failure to get a secret, and removes its file if access was revoked.
+/// Warns that a secret could not be fetched, and removes its file if access was revoked.
 fn report_failure(
     path: &Path,
     failure: &Failure,

@@ -16,7 +16,7 @@ use mintmark_workload_api::endpoint::Endpoint;
 use mintmark_workload_api::error::ClientError;
 use tonic::{Code, Status, Streaming};
 
-/// The values of one secret, starting with the current one.
+/// A stream of a secret's values, starting with the current value.
 pub struct WorkloadSecretStream {
     pub name: SecretName,
     values: Streaming<WatchSecretResponse>,
@@ -62,7 +62,7 @@ impl WorkloadSecretStream {
 }
 
 fn refused(name: &SecretName, status: Status) -> Failure {
-    // No entry would help a workload whose agent is banned or evicted.
+    // Creating an entry does not help if the workload's agent is banned or evicted.
     let is_agent_denied = matches!(
         find_error_code(status.message()),
         Some("MM-2011" | "MM-2012")

@@ -1,4 +1,4 @@
-//! Describes algorithms in the terms of CycloneDX, and identifies the signature algorithm of a public key.
+//! Describes algorithms in CycloneDX terms, and identifies the signature algorithm of a public key.
 
 use std::borrow::Cow;
 
@@ -59,9 +59,9 @@ pub const UNKNOWN: Algorithm = Algorithm {
 /// The padding and hash with which a key signs.
 #[derive(Debug, Clone, Copy)]
 pub enum Scheme<'a> {
-    /// The one that Mintmark uses with its own keys of that type.
+    /// The scheme that Mintmark uses for its own keys of the same type.
     Default,
-    /// The DER `AlgorithmIdentifier` of a signature that the key made.
+    /// The DER `AlgorithmIdentifier` of a signature produced by the key.
     Identifier(&'a [u8]),
     Unknown,
 }
@@ -72,7 +72,7 @@ impl Algorithm {
         let Ok(jwk) = Jwk::from_spki(spki) else {
             return UNKNOWN;
         };
-        // The levels are those of NIST SP 800-57 Part 1, table 2.
+        // The security levels are taken from NIST SP 800-57 Part 1, table 2.
         let (key, default_scheme, level) = match jwk.curve() {
             Some(Curve::P256) => ("ECDSA-P256".to_owned(), "-SHA256", 128),
             Some(Curve::P384) => ("ECDSA-P384".to_owned(), "-SHA384", 192),
@@ -136,7 +136,7 @@ fn rsa_bits(spki: &[u8]) -> Option<usize> {
     modulus.len().checked_mul(8)?.checked_sub(unused)
 }
 
-/// Returns the suffix for a signature's `AlgorithmIdentifier`, or an empty one if the scheme is unknown.
+/// Returns the suffix for a signature's `AlgorithmIdentifier`, or an empty string if the scheme is unknown.
 fn scheme_name(der: &[u8]) -> &'static str {
     let oid = AlgorithmIdentifierRef::from_der(der).map(|one| one.oid.to_string());
     match oid.unwrap_or_default().as_str() {

@@ -1,7 +1,7 @@
 //! The audience of a token.
 //!
-//! An [`Audience`] has at least one value and no empty ones, so "any audience" cannot be represented and the check
-//! cannot be skipped by accident. Values are compared byte for byte.
+//! An [`Audience`] contains at least one value, and no value is empty. This makes "any audience" unrepresentable, so
+//! the check cannot be skipped by accident. Values are compared byte for byte.
 
 use sha2::{Digest as _, Sha256};
 
@@ -44,7 +44,7 @@ impl Audience {
     /// Creates an audience from these values, dropping duplicates.
     ///
     /// # Errors
-    /// If there are no values or too many, or a value is empty or too long.
+    /// Fails if there are no values or too many values, or if any value is empty or too long.
     pub fn new<I>(values: I) -> Result<Self, AudienceError>
     where
         I: IntoIterator,

@@ -27,7 +27,8 @@ pub const JWT_LEEWAY_MAX: Duration = Duration::from_secs(60);
 pub struct VerifiedJwtSvid {
     /// The authenticated identity.
     pub spiffe_id: SpiffeId,
-    /// All claims, including those that SPIFFE does not define. Treat those as data, not as authentication.
+    /// All claims, including those not defined by SPIFFE. Non-SPIFFE claims should be treated as data and not used for
+    /// authentication.
     pub claims: Map<String, Value>,
     /// When the token expires.
     pub expires_at: Timestamp,
@@ -120,7 +121,7 @@ impl From<JsonError> for JwtSvidError {
 /// clock skew, capped at 60 s.
 ///
 /// # Errors
-/// The first violation found. Every error means that the caller is not authenticated.
+/// Returns the first violation found. Any error means that the caller is not authenticated.
 pub fn verify_jwt_svid(
     token: &str,
     expected_audience: &Audience,
@@ -168,7 +169,7 @@ pub fn verify_jwt_svid(
     })
 }
 
-/// The contents of a token whose signature has not been verified, for a workload to inspect its own token.
+/// The contents of a token whose signature has not been verified. Intended for workloads that inspect their own tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedJwtSvid {
@@ -188,7 +189,7 @@ impl UnverifiedJwtSvid {
     /// Parses a token without verifying it. Never use the result for authentication.
     ///
     /// # Errors
-    /// If the token fails a check that needs neither a key nor a clock.
+    /// Fails if the token does not pass the checks that can be performed without a key or clock.
     pub fn parse(token: &str) -> Result<Self, JwtSvidError> {
         let (jws, header) = Header::of(token)?;
         jws.signature()?;

@@ -1,9 +1,9 @@
 //! Checks which certificates may be trust anchors in a bundle.
 //!
-//! A path builder treats an anchor as just a name and a key, so this module checks that it is a signing certificate and
-//! that any alternative key is usable. A leaf can never become an anchor, so a bundle cannot make an SVID trust itself.
-//! An unusable alternative key is an error, and is not treated as absent. Validity and path length are checked during
-//! chain verification.
+//! Path building treats an anchor as just a name and a key, so this module checks that the anchor is a signing
+//! certificate and that its alternative key, if any, is usable. A leaf can never be an anchor, so a bundle cannot be
+//! used to make an SVID its own root of trust. An unusable alternative key is an error, and is not treated as absent.
+//! Validity and path length are checked during chain verification.
 
 use super::certificate::{Certificate, CertificateContent};
 use super::profile::compute_key_id;

@@ -1,7 +1,7 @@
 //! Creates the certificates of authorities and of the trust-domain key, and parses them as [`CaCertificate`].
 //!
-//! A parsed authority signs for at most one trust domain, and its SPIFFE ID has no path (X509-SVID section 3.2). Keys
-//! are in `crate::authority_key`, and checks for foreign anchors in `anchor`.
+//! A parsed authority signs for at most one trust domain, and its SPIFFE ID has no path (X509-SVID section 3.2). See
+//! `crate::authority_key` for keys and `anchor` for the checks applied to foreign anchors.
 
 use super::anchor::{SigningCertificateError, check_signing_certificate};
 use super::certificate::Certificate;
@@ -110,7 +110,8 @@ impl CaCertificate {
         &self.key_id
     }
 
-    /// Returns the DER-encoded subject, which the certificates it signs use verbatim as their issuer.
+    /// Returns the DER-encoded subject, which is copied verbatim into the issuer field of certificates signed by this
+    /// authority.
     #[must_use]
     pub fn subject(&self) -> &[u8] {
         &self.subject
@@ -128,19 +129,19 @@ impl CaCertificate {
         self.alternative_spki.as_deref()
     }
 
-    /// Returns true if the certificates it signs carry an alternative signature.
+    /// Returns true if certificates signed by this authority carry an alternative signature.
     #[must_use]
     pub const fn is_hybrid(&self) -> bool {
         self.alternative_spki.is_some()
     }
 
-    /// Returns the validity period, which also bounds that of the certificates it signs.
+    /// Returns the validity period. Certificates signed by this authority must fall within it.
     #[must_use]
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// Returns the trust domain that it signs for, or `None` for a foreign authority without a SPIFFE ID.
+    /// Returns the authority's trust domain, or `None` for a foreign authority without a SPIFFE ID.
     #[must_use]
     pub const fn trust_domain(&self) -> Option<&TrustDomain> {
         self.trust_domain.as_ref()

@@ -27,7 +27,7 @@ pub(crate) const EXTENDED_KEY_USAGE: ObjectIdentifier = ObjectIdentifier::new_un
 pub(crate) const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 pub(crate) const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
 
-/// Limit on the number of SANs in a certificate. More indicate abuse.
+/// Maximum number of SANs in a certificate. Anything above this is considered abuse.
 pub const CERTIFICATE_NAMES_MAX: usize = 1_024;
 
 /// A parsed certificate.

@@ -1,8 +1,9 @@
 //! Verifies proof of possession in a certificate signing request ([`VerifiedCsr`]), and defines which keys can be
 //! certified ([`AllowedKeyType`]).
 //!
-//! Size, structure and key type are checked before any cryptography. Only the key is taken from a request. Its names
-//! are exposed for comparison and diagnostics, and are never copied into a certificate implicitly.
+//! Size, structure and key type are checked before any cryptographic operation. Only the public key is taken from a
+//! request. The requested names are exposed for comparison and diagnostics, but are never implicitly copied into a
+//! certificate.
 
 use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier, UintRef};
 use der::{Decode as _, Reader as _, SliceReader, Tag, TagNumber};
@@ -17,7 +18,7 @@ use super::structure::{
 };
 use crate::key_manager::spki_sha256;
 
-/// Maximum size of a request. Real ones are a few hundred bytes.
+/// Maximum size of a CSR. Typical CSRs are only a few hundred bytes.
 pub const CSR_BYTES_MAX: usize = 16 * 1_024;
 
 /// Maximum number of attributes. More indicate abuse.

@@ -1,9 +1,9 @@
-//! Peer certificates, with which servers authenticate to each other as cluster members. The trust-domain key signs one
-//! when a server is admitted.
+//! Peer certificates, which servers use to authenticate to each other as cluster members. A server's certificate is
+//! signed by the trust-domain key when the server is admitted.
 //!
-//! They chain only to the trust-domain key, which is in no bundle, so an SVID is never accepted as a peer certificate
-//! or vice versa. Their alternative signature is always required. They do not expire; the committed membership
-//! determines which peers are accepted.
+//! Peer certificates chain only to the trust-domain key, which is not part of any bundle, so an SVID is never accepted
+//! as a peer certificate or vice versa. They always require an alternative signature. They do not expire; instead, the
+//! committed membership determines which peers are accepted.
 
 use rustls_pki_types::CertificateDer;
 
@@ -23,14 +23,14 @@ pub const NO_EXPIRY: Timestamp = Timestamp::from_unix_secs(253_402_300_799);
 
 const PREFIX: &str = "/mintmark/peer/";
 
-/// The validity of peer certificates and of the trust-domain key's certificate. It is unlimited, so that servers still
-/// authenticate each other if their clocks are set back, even to before the cluster was created.
+/// Unlimited validity period for peer certificates and the trust-domain key's certificate. Servers can thus
+/// authenticate each other even if their clocks are set back to before the cluster was created.
 pub const UNLIMITED_VALIDITY: Validity = Validity {
     not_before: Timestamp::UNIX_EPOCH,
     not_after: NO_EXPIRY,
 };
 
-/// Identifies a server as a member of one epoch of a cluster.
+/// Identifies a server as a member of a cluster in a specific epoch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerName {
     /// The cluster's trust domain.
@@ -45,13 +45,13 @@ impl PeerName {
     /// Returns the SPIFFE ID `spiffe://<trust domain>/mintmark/peer/<epoch>/<node id>`.
     ///
     /// # Errors
-    /// Never in practice: the trust domain and the path always fit into a SPIFFE ID.
+    /// Does not fail in practice, because the trust domain and path always fit in a SPIFFE ID.
     pub fn spiffe_id(&self) -> Result<SpiffeId, SpiffeIdError> {
         let path = format!("{PREFIX}{}/{}", self.epoch, self.node_id);
         SpiffeId::from_path(&self.trust_domain, &path)
     }
 
-    /// Parses a peer's SPIFFE ID. Returns `None` unless it is one in canonical form.
+    /// Parses a peer's SPIFFE ID. Returns `None` if the ID is not a peer ID in canonical form.
     #[must_use]
     pub fn parse(id: &SpiffeId) -> Option<Self> {
         let (epoch, node_id) = id.path().strip_prefix(PREFIX)?.split_once('/')?;
@@ -97,8 +97,8 @@ pub struct VerifiedPeer {
     pub name: PeerName,
     /// The peer's key, as a DER SubjectPublicKeyInfo.
     pub public_key_spki: Vec<u8>,
-    /// The intersection of all certificates' validity periods. Within it, verifying the same chain against the same
-    /// trust-domain keys gives the same result.
+    /// The intersection of all the certificates' validity periods. During this period, verifying the same chain against
+    /// the same trust-domain keys always yields the same result.
     pub validity: Validity,
 }
 
@@ -112,13 +112,13 @@ pub enum PeerCertificateError {
     /// The chain does not verify.
     #[error("invalid peer certificate")]
     Chain(#[from] X509SvidError),
-    /// The certificate's SPIFFE ID is not that of a peer.
+    /// The certificate's SPIFFE ID is not a peer ID.
     #[error("{0} is not a valid peer name")]
     NotAPeer(SpiffeId),
 }
 
-/// Verifies a peer's chain at `now`. `trust_domain_certificates` holds the certificate of the trust-domain key and,
-/// during a key change, that of its successor.
+/// Verifies a peer's chain at `now`. `trust_domain_certificates` contains the trust-domain key's certificate and,
+/// during a key change, the next key's certificate.
 ///
 /// # Errors
 /// See [`PeerCertificateError`].

@@ -1,10 +1,11 @@
-//! Checks that stricter parsers than ours accept a trust anchor.
+//! Checks that a trust anchor is also accepted by parsers that are stricter than ours.
 //!
 //! The Workload API sends a workload's SVIDs and all its bundles in one message, and go-spiffe rejects the whole message
 //! if Go's `crypto/x509` cannot parse one certificate. These checks follow the parser of Go 1.26. They reject everything
 //! that it rejects, and also a few forms that it accepts but CAs do not use, such as relative URIs and quoted mailboxes.
 //!
-//! They are separate from `anchor`, because the replicated state depends on what that module accepts.
+//! These checks are kept separate from `anchor`, because the replicated state depends on exactly which certificates
+//! that module accepts.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -268,7 +269,7 @@ fn is_uri(uri: &str) -> bool {
         && (authority.is_empty() || has_labels(host))
 }
 
-/// Returns true for non-empty labels of visible characters, separated by dots.
+/// Returns true if the name consists of non-empty, dot-separated labels of visible characters.
 fn has_labels(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|c| c.is_ascii_graphic());
     name.split('.').all(is_label)
@@ -316,7 +317,7 @@ fn is_netmask(mask: &[u8]) -> bool {
         && rest.all(|byte| *byte == 0)
 }
 
-/// Only a full name is supported, not one relative to the issuer.
+/// Only full names are supported, not names relative to the issuer.
 fn distribution_point(points: &mut Elements<'_>) -> Option<()> {
     let [first, _] = CONSTRUCTED;
     let mut point = points.take(SEQUENCE)?;

@@ -1,10 +1,10 @@
-//! The two stages of issuance: [`prepare_leaf`] and related functions fix every byte of a certificate, and
-//! [`PreparedTbs::sign`] signs it.
+//! Two-stage certificate issuance. [`prepare_leaf`] and related functions determine the exact bytes of a certificate,
+//! and [`PreparedTbs::sign`] signs it.
 //!
-//! The hash that is committed between the stages is that of the bytes that are then signed, and a prepared certificate
-//! can be signed only once. The result is parsed again and its signatures are verified before it is returned, except
-//! for the native signature if the caller verifies the chain. The replicated state decides whether a certificate may be
-//! issued.
+//! The hash committed between the two stages covers the same bytes that are later signed, and a prepared certificate
+//! can only be signed once. Before it is returned, the signed certificate is re-parsed and its signatures are verified.
+//! The native signature check is skipped if the caller verifies the chain. The replicated state determines whether a
+//! certificate may be issued.
 
 use std::borrow::Cow;
 
@@ -36,8 +36,8 @@ use crate::validity::Validity;
 /// Upper bound on the size of a native signature plus the framing of both signatures.
 const SIGNATURE_OVERHEAD_MAX: usize = 1_024;
 
-/// The contents of an X.509-SVID. Everything comes from the issuer's records except the key, whose possession has been
-/// proved.
+/// The contents of an X.509-SVID. All fields come from the issuer's records, except for the public key, for which the
+/// requester has provided proof of possession.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafRequest {
     /// The SVID's SPIFFE ID.
@@ -46,7 +46,7 @@ pub struct LeafRequest {
     pub public_key_spki: Vec<u8>,
     /// A fresh serial number.
     pub serial: Serial,
-    /// The validity period, in whole seconds and within the authority's.
+    /// The validity period, in whole seconds. Must lie within the authority's validity period.
     pub validity: Validity,
     /// DNS SANs to add alongside the SPIFFE ID.
     pub dns_names: Vec<String>,
@@ -65,7 +65,7 @@ pub struct IntermediateRequest {
     pub alternative_spki: Option<Vec<u8>>,
     /// A fresh serial number.
     pub serial: Serial,
-    /// The validity period, in whole seconds and within the issuer's.
+    /// The validity period, in whole seconds. Must lie within the issuer's validity period.
     pub validity: Validity,
     /// The subject, to which the serial number is added.
     pub subject: CaSubject,
@@ -81,7 +81,7 @@ pub enum ProfileError {
     /// The authority does not sign for this trust domain (X509-SVID section 3.2).
     #[error("authority cannot sign for trust domain {0}")]
     ForeignTrustDomain(TrustDomain),
-    /// The validity is empty, not in whole seconds, or outside the range of X.509.
+    /// The validity period is empty, is not in whole seconds, or cannot be represented in X.509.
     #[error("validity period cannot be encoded in a certificate")]
     UnencodableValidity,
     /// The validity is not within the authority's.
@@ -272,7 +272,8 @@ impl PreparedTbs {
             return Err(ProfileError::UnencodableValidity);
         }
         let tbs = build_tbs(draft)?;
-        // Check the size now, so that an oversized certificate is not committed and then fails at signing.
+        // Check the size now, so that an oversized certificate is rejected before it is committed rather than at
+        // signing time.
         let alternative = draft
             .alternative_algorithm
             .map_or(0, |one| one.signature_length());
@@ -309,17 +310,18 @@ impl PreparedTbs {
         self.issuer_alternative_spki.is_some()
     }
 
-    /// Signs with the keys of the authority that it was prepared for, verifies the result, and returns the certificate.
+    /// Signs the certificate with the keys of the authority it was prepared for, and verifies the result before
+    /// returning it.
     ///
     /// # Errors
-    /// [`SignError::WrongKey`] for another authority's key. Any other error indicates a fault in the key, the library
-    /// or memory.
+    /// Returns [`SignError::WrongKey`] if the key belongs to a different authority. Any other error indicates a fault
+    /// in the key, the library or memory.
     pub fn sign(self, key: &AuthorityKey) -> Result<Vec<u8>, SignError> {
         self.sign_with_keys(key.native(), key.alternative())
     }
 
-    /// Signs without verifying the native signature, for a caller that then verifies the whole chain as a relying party
-    /// would. On a busy server, the duplicate check would be an eighth of the work.
+    /// Signs without verifying the native signature, for callers that go on to verify the whole chain as a relying
+    /// party would. The redundant check would account for an eighth of a busy server's work.
     ///
     /// # Errors
     /// As for [`PreparedTbs::sign`].
@@ -362,8 +364,8 @@ impl PreparedTbs {
         Ok((certificate, self))
     }
 
-    /// Returns the message for the issuer's alternative key, if it has one. This is the first of three steps for keys
-    /// that are stored elsewhere; [`Self::native_message`] and [`Self::finish`] follow.
+    /// Returns the message to sign with the issuer's alternative key, if there is one. This is the first step in
+    /// signing with external keys, followed by [`Self::native_message`] and [`Self::finish`].
     ///
     /// # Errors
     /// Only if the prepared bytes were corrupted.
@@ -374,7 +376,7 @@ impl PreparedTbs {
         Ok(Some(pre_tbs_certificate(&TbsParts::parse(&self.tbs)?)?))
     }
 
-    /// Returns the message for the issuer's native key, which covers the alternative signature.
+    /// Returns the message to sign with the issuer's native key. The message includes the alternative signature.
     ///
     /// # Errors
     /// Only if the prepared bytes were corrupted.
@@ -393,7 +395,7 @@ impl PreparedTbs {
     /// Returns the certificate, after verifying its content and both signatures.
     ///
     /// # Errors
-    /// If the message is not the prepared one, or a signature is not the issuer's.
+    /// Fails if the message does not match the prepared certificate, or if a signature was not made by the issuer.
     pub fn finish(&self, native_message: &[u8], signature: &[u8]) -> Result<Vec<u8>, SignError> {
         let certificate = self.encode(native_message, signature)?;
         self.check(&certificate)?;
@@ -427,7 +429,7 @@ impl PreparedTbs {
         Ok(verify_alternative(&parts, alternative_spki)?)
     }
 
-    /// Compares against the committed hash, since the bytes in memory may have been corrupted since.
+    /// Compares against the committed hash, in case the bytes in memory have been corrupted in the meantime.
     fn check_hash(&self, tbs: &[u8]) -> Result<(), SignError> {
         if <[u8; 32]>::from(Sha256::digest(tbs)) != self.svid_hash {
             return Err(SignError::TbsMismatch);
@@ -436,7 +438,7 @@ impl PreparedTbs {
     }
 }
 
-/// Recomputes the hash that was committed before `certificate` was signed, as an auditor does. It covers the
+/// Recomputes the hash that was committed before `certificate` was signed, as an auditor would. The hash covers the
 /// TBSCertificate without altSignatureValue (extension 74).
 ///
 /// # Errors

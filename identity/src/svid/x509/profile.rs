@@ -1,7 +1,7 @@
 //! Mintmark's certificate profiles: the exact TBSCertificate of authorities and leaves, and a lint that checks it
 //! before it is signed (`prepare`).
 //!
-//! The lint decodes from bytes independently of the encoder, so a mistake in one is caught by the other.
+//! The lint decodes the bytes independently of the encoder, so it can catch encoder bugs, and vice versa.
 
 use std::sync::LazyLock;
 
@@ -30,8 +30,8 @@ use crate::validity::Validity;
 /// Length of a key identifier (RFC 7093 section 2, method 1).
 const KEY_ID_LENGTH: usize = 20;
 
-/// The last second that a certificate can express, 9999-12-31T23:59:59Z (RFC 5280 section 4.1.2.5). UTCTime only
-/// reaches 2049-12-31T23:59:59Z.
+/// The latest time that a certificate can represent, 9999-12-31T23:59:59Z (RFC 5280 section 4.1.2.5). UTCTime ends at
+/// 2049-12-31T23:59:59Z.
 const LAST_SECOND: i64 = 253_402_300_799;
 
 /// The kind of a certificate.
@@ -158,8 +158,8 @@ fn extensions(draft: &CertificateDraft<'_>) -> der::Result<Vec<Vec<u8>>> {
     let mut list = Vec::new();
     match draft.profile {
         CertificateProfile::Authority { .. } => {
-            // No EKU: verifiers disagree on what it means here (X509-SVID section 4.4). No
-            // name constraints: rustls refuses every chain that has one for URIs.
+            // Omit the EKU, because verifiers interpret it inconsistently on a CA (X509-SVID section 4.4). Omit name
+            // constraints, because rustls rejects any chain with a URI name constraint.
             let usage = KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign);
             list.push(basic_constraints_extension(true)?);
             list.push(critical_extension(KEY_USAGE, &usage.to_der()?)?);

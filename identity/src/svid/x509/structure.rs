@@ -1,17 +1,18 @@
 //! Splits certificates, CSRs and public keys into their DER components, and assembles such components. `certificate`
 //! interprets them.
 //!
-//! The levels that are parsed must be strict DER, and every component is a slice of the original bytes. Hashes and
+//! Every level that is parsed must be strict DER, and every component is a slice of the original bytes. Hashes and
 //! signatures therefore always cover the received bytes, never a re-encoding.
 
 use der::asn1::{AnyRef, BitStringRef, ObjectIdentifier, OctetStringRef};
 use der::{Decode as _, Encode as _, Header, Length, Reader as _, SliceReader, Tag, TagNumber};
 use rustls_pki_types::AlgorithmIdentifier;
 
-/// Maximum size of a certificate. The largest expected one, a hybrid CA certificate with ML-DSA-87, is about 8 KiB.
+/// Maximum size of a certificate. The largest expected certificate, a hybrid CA certificate with ML-DSA-87, is about 8
+/// KiB.
 pub const CERTIFICATE_BYTES_MAX: usize = 16 * 1_024;
 
-/// Maximum number of extensions. More indicate abuse; Mintmark's own certificates have at most ten.
+/// Maximum number of extensions. Mintmark's own certificates have at most ten, and exceeding this limit suggests abuse.
 pub const EXTENSIONS_MAX: usize = 64;
 
 /// The number of extensions in a hybrid leaf.
@@ -86,7 +87,8 @@ impl<'a> CertificateParts<'a> {
     pub fn parse(der: &'a [u8]) -> Result<Self, CertificateError> {
         let [tbs, signature_algorithm, signature] = split_certificate(der)?;
         let tbs = TbsParts::parse(tbs)?;
-        // RFC 5280 section 4.1.1.2. The outer one is unsigned and could otherwise be swapped.
+        // Required by RFC 5280 section 4.1.1.2. The outer algorithm identifier is unsigned and could otherwise be
+        // swapped.
         if tbs.signature_algorithm != signature_algorithm {
             return Err(CertificateError::SignatureAlgorithmMismatch);
         }
@@ -197,7 +199,7 @@ pub struct ExtensionParts<'a> {
     pub der: &'a [u8],
     /// The extension's OID.
     pub oid: ObjectIdentifier,
-    /// Whether a verifier that does not recognize it must reject the certificate.
+    /// Whether a verifier must reject the certificate if it does not recognize the extension.
     pub critical: bool,
     /// The extension's value.
     pub value: &'a [u8],
@@ -290,7 +292,7 @@ pub(crate) fn bit_string_bytes(bits: BitStringRef<'_>) -> der::Result<&[u8]> {
         .ok_or_else(|| Tag::BitString.value_error().into())
 }
 
-/// Reads the next element, which must have `tag`, including its header.
+/// Reads the next element, including its header. The element must have the given `tag`.
 pub(crate) fn read_element<'a>(reader: &mut SliceReader<'a>, tag: Tag) -> der::Result<&'a [u8]> {
     Tag::peek(reader)?.assert_eq(tag)?;
     reader.tlv_bytes()

@@ -1,9 +1,9 @@
 //! X.509-SVID verification.
 //!
-//! Every verifier goes through the logic of [`verify_x509_svid_with_policy`], which uses `webpki` for path building and
-//! applies the rules that it leaves to its caller. Only the bundle of the leaf's own trust domain is consulted. Limits
-//! are checked before any cryptography, the time is an argument, and everything that is returned has been verified.
-//! Authorizing the identity is up to the caller.
+//! All verifiers share the logic of [`verify_x509_svid_with_policy`], which uses `webpki` for path building and then
+//! applies the rules that `webpki` does not enforce. Only the bundle of the leaf's own trust domain is consulted.
+//! Limits are checked before any cryptography, the current time is passed as an argument, and all returned data has
+//! been verified. The caller is responsible for authorizing the identity.
 
 pub mod foreign;
 mod path;
@@ -58,8 +58,8 @@ pub struct VerifiedX509Svid {
     pub serial: String,
     /// The leaf's validity period.
     pub validity: Validity,
-    /// The intersection of the validity periods from the leaf to the anchor. Within it, the same chain verifies again
-    /// with the same bundle.
+    /// The intersection of the validity periods from the leaf to the anchor. During this period, the chain remains
+    /// valid as long as the bundle is unchanged.
     pub chain_validity: Validity,
     /// The ID of the authority that signed the leaf: its subject key identifier in hex.
     pub authority_id: String,
@@ -296,8 +296,8 @@ impl<'a> X509SvidVerifier<'a> {
 /// How far a node's clock may lag behind the server that issued its SVID.
 const CLOCK_BEHIND_MAX: Duration = Duration::from_secs(60);
 
-/// Verifies an SVID that was issued to this node or one of its workloads. An SVID that is about to become valid is
-/// accepted too, so that a slightly slow clock does not lock a node out of its own identity.
+/// Verifies an SVID issued to this node or one of its workloads. An SVID that is about to become valid is also
+/// accepted, so that a node with a slightly slow clock does not reject its own identity.
 ///
 /// # Errors
 /// See [`X509SvidError`].
@@ -310,7 +310,8 @@ pub fn verify_own_x509_svid(
     verify_allowing_slow_clock(now, |now| verify_x509_svid(chain, bundles, now, usage))
 }
 
-/// Calls `verify` with `now`, and again with the start of the validity if that is only slightly in the future.
+/// Calls `verify` with `now`, then retries with the start of the validity period if that is only slightly in the
+/// future.
 pub(crate) fn verify_allowing_slow_clock(
     now: Timestamp,
     verify: impl Fn(Timestamp) -> Result<VerifiedX509Svid, X509SvidError>,

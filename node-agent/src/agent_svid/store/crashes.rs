@@ -41,7 +41,7 @@ fn note() -> DenialRecord {
 
 #[derive(Debug, Default, Clone)]
 struct AcknowledgedWrites {
-    /// `draw` of the last saved SVID, and of the one being saved.
+    /// The `draw` values of the last saved SVID and of the SVID being saved.
     kept: Option<u64>,
     keeping: Option<u64>,
     /// The last key sent to a server.

@@ -1,7 +1,7 @@
 //! The OTLP messages needed for logs, with the field numbers of `opentelemetry/proto` version 1.
 //!
-//! Omitted fields are never sent, and protobuf skips them when decoding. The crate with the full definitions would pull
-//! in the whole SDK.
+//! Fields that are omitted here are never sent, and protobuf skips them when decoding. The crate with the full
+//! definitions is not used because it would pull in the whole SDK.
 
 use prost::{Message, Oneof};
 

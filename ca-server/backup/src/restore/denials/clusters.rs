@@ -1,4 +1,5 @@
-//! Replays changes to the assignments of Kubernetes clusters. A cluster keeps what both the backup and the log allow.
+//! Replays changes to Kubernetes cluster assignments. A cluster retains only the permissions that are granted by both
+//! the backup and the log.
 
 use mintmark_proto::mintmark::kubernetes::v1::Cluster;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -8,7 +9,8 @@ use mintmark_state::{ConnectedCluster, State};
 
 use super::{DenialReplayStep, LostDenial, Remedy, id_in};
 
-/// Deletes a cluster even if the state does not know it: a configuration file would run it without limits.
+/// Deletes a cluster even if it is absent from the state, because a configuration file could otherwise enable it
+/// without restrictions.
 pub(super) fn deletion(subject: &str) -> Body {
     Body::DeleteKubernetesCluster(DeleteKubernetesCluster {
         name: id_in(subject).to_owned(),
@@ -50,7 +52,7 @@ pub(super) fn changed_assignment(denial: &LostDenial, state: &State) -> DenialRe
     ])
 }
 
-/// Returns `None` if the event has no assignment, or changes whose agents and resources are trusted.
+/// Returns `None` if the event contains no assignment, or if it changes which agents and resources are trusted.
 fn assignment_after(denial: &LostDenial, old: &ConnectedCluster) -> Option<ConnectedCluster> {
     let change = denial.change.as_ref()?;
     let list = |field| values_after(change, field).to_vec();

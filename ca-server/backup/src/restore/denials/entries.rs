@@ -1,7 +1,7 @@
 //! Replays changes to registration entries.
 //!
-//! The entry is narrowed to what it allowed both before and after the change. It is deleted if it moved, since the two
-//! versions then have nothing in common, or if the log does not reveal the new version.
+//! The entry is narrowed to the intersection of its old and new versions. It is deleted if it was moved, since the two
+//! versions then do not overlap, or if the new version cannot be determined from the log.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayS
     });
     let recorded = denial.change.as_ref().and_then(|one| recorded(one, denial));
     let new = recorded.or_else(|| reconstruct(old, denial.entry.as_ref()?));
-    // Entries name an agent by a placeholder until it joins, which this state may not have seen.
+    // Until an agent joins, entries refer to it by a placeholder, and the restored state may predate the join.
     let new = new.map(|new| RegistrationEntry {
         parent_id: state.id_as_stored_in_entries(&new.parent_id),
         selectors: state.selectors_as_stored_in_entries(new.selectors.clone()),
@@ -60,7 +60,7 @@ pub(super) fn changed_entry(denial: &LostDenial, state: &State) -> DenialReplayS
     }
 }
 
-/// Reads the new version from an event of format 7.
+/// Reads the new version of the entry from a format 7 event.
 fn recorded(change: &Change, denial: &LostDenial) -> Option<RegistrationEntry> {
     let leaf = Leaf {
         action: denial.action.clone(),
@@ -72,12 +72,13 @@ fn recorded(change: &Change, denial: &LostDenial) -> Option<RegistrationEntry> {
     RegistrationEntry::try_from(&entry_after(&leaf)?).ok()
 }
 
-/// Earlier formats record only the parent, the selectors (from format 5) and a hash of the new version. If nothing else
-/// changed, apart from `admin` and `downstream`, the hash confirms one of a few candidates.
+/// Earlier formats record only the parent, the selectors (since format 5) and a hash of the new version. If nothing
+/// else changed apart from `admin` and `downstream`, there are only a few candidates, and the hash identifies the
+/// correct one.
 fn reconstruct(old: &RegistrationEntry, event: &EntryChange) -> Option<RegistrationEntry> {
     let logged = event.selectors.iter().filter_map(|one| one.parse().ok());
     let logged: Selectors = logged.collect();
-    // The event has only a hash of a parent that is too long or has not joined yet.
+    // The event contains only a hash of the parent ID if the ID is too long or the parent has not joined yet.
     let parent_id = SpiffeId::parse(&event.parent_id).unwrap_or_else(|_| old.parent_id.clone());
     let marks = [(false, false), (false, true), (true, false), (true, true)];
     let candidates = [&logged, &old.selectors].into_iter();
@@ -95,7 +96,7 @@ fn reconstruct(old: &RegistrationEntry, event: &EntryChange) -> Option<Registrat
     })
 }
 
-/// Returns an entry that allows only what both versions allow, or `None` if there is none.
+/// Returns the intersection of the two versions of an entry, or `None` if they do not overlap.
 fn intersection(
     old: &RegistrationEntry,
     new: &RegistrationEntry,

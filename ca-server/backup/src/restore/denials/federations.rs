@@ -1,7 +1,7 @@
-//! Replays changes to federations, including those that the partner made to its own bundle.
+//! Replays changes to federations, including a partner's changes to its own bundle.
 //!
-//! The log does not contain the new bundle, and the old one may include a revoked key. Only the authorities that the last
-//! event still lists are kept. Logs before format 7 list none.
+//! The log does not contain the new bundle, and the old bundle may include a revoked key, so only the authorities
+//! listed in the most recent event are kept. Logs older than format 7 do not list any authorities.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use super::{DenialReplayStep, LostDenial, Remedy};
 use mintmark_state::{FederatedTrustDomain, State, with_authorities_among};
 
-/// Removes a federation even if the state does not know it, so that a configuration file cannot recreate it.
+/// Removes a federation even if it is absent from the state, so that a configuration file cannot recreate it.
 pub(super) fn ended_federation(subject: &str) -> Body {
     Body::RemoveFederation(RemoveFederation {
         trust_domain: subject.to_owned(),
@@ -24,7 +24,8 @@ pub(super) fn ended_federation(subject: &str) -> Body {
 pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let domain = TrustDomain::parse(&denial.subject).ok();
     let Some(old) = domain.and_then(|domain| state.federated_domain(&domain)) else {
-        // A configuration file or a resource would recreate it with its first endpoint and bundle.
+        // Otherwise, a configuration file or resource would recreate the federation with its original endpoint and
+        // bundle.
         return DenialReplayStep::withdraw(Some(ended_federation(&denial.subject)));
     };
     let (record, removal) = (old.record(), ended_federation(&denial.subject));

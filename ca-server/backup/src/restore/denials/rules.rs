@@ -1,8 +1,7 @@
 //! Replays changes to the cluster's settings, the approval rule and the site policy.
 //!
-//! If a change cannot be replayed, the affected setting is locked down for remote operators. The
-//! admin socket is exempt from approvals and the policy, so the operator who runs the restore can
-//! set them again.
+//! If a change cannot be replayed, the affected setting is locked down for remote operators. Approvals and the policy
+//! do not apply to the admin socket, so the operator performing the restore can still reconfigure these settings.
 
 use mintmark_identity::duration::DurationText;
 use mintmark_proto::mintmark::approval::v1::ApprovalRule;
@@ -39,7 +38,7 @@ pub(super) fn turn_sign_in_off(state: &State) -> Option<Body> {
     Some(change_settings(settings))
 }
 
-/// Turns sign-in off unless the event shows that the provider did not change, and replays shorter TTLs.
+/// Disables sign-in unless the event shows that the identity provider is unchanged, and reapplies any TTL reductions.
 pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialReplayStep {
     let (Some(change), Some(old)) = (&denial.change, state.settings()) else {
         return DenialReplayStep::withdraw(turn_sign_in_off(state));
@@ -63,7 +62,7 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
     } else if new.provider == old.provider {
         vec![(Remedy::Narrowed, change_settings(new))]
     } else {
-        // The shorter TTLs may conflict with other settings of this state.
+        // The shorter TTLs may conflict with other settings in the restored state.
         let attempts = [Some(change_settings(new)), turn_sign_in_off(state)];
         let attempts = attempts.into_iter().flatten();
         attempts.map(|body| (Remedy::Withdrawn, body)).collect()
@@ -71,7 +70,8 @@ pub(super) fn changed_settings(denial: &LostDenial, state: &State) -> DenialRepl
     DenialReplayStep::NeedsOperator(attempts)
 }
 
-/// Sets the stricter of the two rules. Logs before format 7 lack part of the new rule, so the strictest one is set.
+/// Applies the stricter of the two rules. Logs older than format 7 do not record the complete new rule, so the
+/// strictest possible rule is applied in that case.
 pub(super) fn changed_approval_rule(denial: &LostDenial, state: &State) -> DenialReplayStep {
     if denial.subject == "approvals/off" {
         return DenialReplayStep::LIST_ONLY;
@@ -91,7 +91,7 @@ pub(super) fn changed_approval_rule(denial: &LostDenial, state: &State) -> Denia
         let delay = value_after(change, "delay_seconds").unwrap_or(0);
         ApprovalRule {
             approvals,
-            // A delay lets one operator act alone, so any number of approvals is stricter.
+            // Requiring any number of approvals is stricter than a delay, which still lets an operator act alone.
             delay_seconds: match approvals {
                 0 => old.delay_seconds.max(delay),
                 _ => 0,

@@ -1,4 +1,4 @@
-//! Commands that wait on the leader for a log entry.
+//! The leader's queue of commands waiting to be written to the log.
 //!
 //! Bulk commands (issuance and enrolment) are written last and shed first, so a ban or any other command never waits
 //! behind them and is never refused because of them.
@@ -17,13 +17,14 @@ use super::answer;
 
 /// Commands of one entry.
 const BATCH_COMMANDS_MAX: usize = 256;
-/// Bytes of one entry, so that it replicates quickly; one command may be longer on its own.
+/// Maximum entry size in bytes, which keeps replication fast. A single command may exceed it.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
 /// Length of the bulk queue at which enrolments are shed.
 const ENROLMENTS_MAX: usize = 1024;
-/// Length of the bulk queue at which issuance is shed too. Higher, so that enrolments cannot crowd out renewals.
+/// Length of the bulk queue at which issuance is also shed. It is higher than the enrolment limit so that enrolments
+/// cannot crowd out renewals.
 const BULK_MAX: usize = 2 * ENROLMENTS_MAX;
-/// Other commands that may wait. Beyond that the channel fills up.
+/// Maximum number of queued non-bulk commands. Beyond this limit, commands back up in the channel.
 const REGULAR_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -70,7 +71,7 @@ impl Backlog {
         }
     }
 
-    /// Empties the channel until `event` completes, so that bulk commands cannot fill it.
+    /// Drains the channel until `event` completes, so that bulk commands cannot fill it.
     pub(super) async fn receive_until<T>(
         &mut self,
         channel: &mut mpsc::Receiver<PendingCommand>,
@@ -86,14 +87,14 @@ impl Backlog {
         }
     }
 
-    /// Removes all commands, and returns the channels on which their proposers wait.
+    /// Removes all commands and returns their proposers' reply channels.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = oneshot::Sender<ProposeOutcome>> {
         let all = self.regular.drain(..).chain(self.bulk.drain(..));
         all.map(|pending| pending.verdict)
     }
 
-    /// Takes the commands of one entry that will be stamped with `time`. Intents that have waited too long for that
-    /// time are shed: `apply()` would deny each with an audit event, and blame a clock.
+    /// Dequeues the commands for one entry, which will be timestamped with `time`. Intents that would be stale by then
+    /// are shed, because `apply()` would deny each of them with an audit event that blames clock skew.
     pub(super) fn next_entry(&mut self, time: Timestamp) -> Vec<PendingCommand> {
         let (mut entry, mut bytes) = (Vec::new(), 0_usize);
         for queue in [&mut self.regular, &mut self.bulk] {
@@ -121,12 +122,13 @@ impl Backlog {
     }
 }
 
-/// Whether the proposer has given up. The command was never accepted then.
+/// Whether the proposer has stopped waiting, in which case the command was never accepted.
 fn is_abandoned(pending: &PendingCommand) -> bool {
     pending.verdict.is_closed()
 }
 
-/// Whether an intent is too old to be accepted at `time`. One without a lifetime is malformed, which `apply()` reports.
+/// Whether an intent is too old to be accepted at `time`. An intent without a lifetime is malformed and is left for
+/// `apply()` to report.
 fn is_too_old(intent: &Intent, time: Timestamp) -> bool {
     let earliest = time.saturating_sub(SVID_BACKDATE.saturating_add(ISSUANCE_CLOCK_SKEW_MAX));
     intent.not_before_ms < intent.not_after_ms

@@ -44,7 +44,7 @@ impl Function {
         })
     }
 
-    /// Checks the number of arguments, and returns the result's type as far as it can have fields.
+    /// Checks the number of arguments, and returns the result type to the extent needed to resolve field references.
     pub fn result_type(self, arguments: &[GoType]) -> Result<GoType, TemplateError> {
         if !(self.arguments_min..=self.arguments_max).contains(&arguments.len()) {
             let problem = format!("`{}` cannot take {} arguments", self.name, arguments.len());
@@ -60,7 +60,7 @@ impl Function {
         Ok(result.unwrap_or(GoType::COMPUTED))
     }
 
-    /// `and` and `or` evaluate only the arguments that they need.
+    /// `and` and `or` use short-circuit evaluation.
     pub fn call<'a>(
         self,
         arguments: impl Iterator<Item = Result<GoValue<'a>, TemplateError>>,
@@ -152,7 +152,7 @@ fn compare(a: &GoValue<'_>, b: &GoValue<'_>) -> Option<Ordering> {
     }
 }
 
-/// Unlike a field, a missing key gives the empty string.
+/// Unlike field access, indexing with a missing key returns an empty string.
 fn index<'a>(
     collection: &GoValue<'a>,
     key: &GoValue<'_>,
@@ -209,7 +209,8 @@ fn print(values: &[GoValue<'_>]) -> Result<String, TemplateError> {
     Ok(text)
 }
 
-/// Returns `None` if the values do not fit the format, where Go would print a note such as `%!d(string=web)`.
+/// Returns `None` if the values do not match the format. In that case, Go would print an error marker such as
+/// `%!d(string=web)`.
 fn print_formatted(format: &str, values: &[GoValue<'_>]) -> Result<Option<String>, TemplateError> {
     let (mut text, mut values) = (String::new(), values.iter());
     let mut rest = format.chars();

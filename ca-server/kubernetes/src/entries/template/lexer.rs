@@ -119,7 +119,7 @@ fn parse_word(word: &str) -> Result<Token, TemplateError> {
         (".", _) => Token::Fields(Vec::new()),
         _ if word.starts_with('.') => Token::Fields(parse_fields(word)?),
         ("true" | "false", _) => Token::Literal(GoValue::Bool(word == "true")),
-        // Other spellings mean something else in Go: 010 is eight.
+        // Accept only canonical decimal numbers, since Go interprets other forms differently (010 is octal for eight).
         (_, Ok(number)) if number.to_string() == word => Token::Literal(GoValue::Int(number)),
         _ => Token::Word(word.to_owned()),
     })

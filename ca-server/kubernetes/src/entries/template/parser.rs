@@ -37,7 +37,7 @@ fn parse_parts(
     Ok((parts, None))
 }
 
-/// `keyword` is `if` or `with`, and an `else` can only continue with the same one.
+/// `keyword` is `if` or `with`. A chained `else` must use the same keyword.
 fn parse_conditional(
     keyword: &str,
     condition: &[Token],
@@ -120,7 +120,7 @@ fn parse_stages(rest: &mut &[Token], mut depth: usize) -> Result<Expression, Tem
         };
         *rest = after;
         piped = Some(Box::new(stage));
-        // Each stage nests the previous ones, and evaluation is recursive.
+        // Each stage counts towards the depth, because it wraps the previous stages and evaluation is recursive.
         depth += 1;
     }
 }

@@ -1,4 +1,4 @@
-//! JSON values, read as the Go values that Kubernetes would decode them to.
+//! Interprets JSON values as the Go values that Kubernetes would decode them into.
 
 use std::borrow::Cow;
 
@@ -9,8 +9,8 @@ use super::go_types::GoType;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum GoValue<'a> {
-    /// The value of `.Labels.key` if the key is missing. It is false, and equal only to itself.
-    /// Holds the path, for errors.
+    /// The value of `.Labels.key` when the key is missing. It evaluates to false and is equal only to itself. Contains
+    /// the path for use in error messages.
     Absent(String),
     Bool(bool),
     Int(i64),
@@ -42,7 +42,7 @@ impl<'a> GoValue<'a> {
         }
     }
 
-    /// Returns a field or the value of a key. `path` ends with `name`, and is only for errors.
+    /// Returns a struct field or map value. `path` ends with `name`, and is used only in error messages.
     pub fn field(&self, name: &str, path: &[String]) -> Result<Self, TemplateError> {
         let path = || format!(".{}", path.join("."));
         match *self {
@@ -57,7 +57,7 @@ impl<'a> GoValue<'a> {
         }
     }
 
-    /// Follows a pointer, as Go does for output but not for a function's arguments.
+    /// Dereferences a pointer. Go does this when printing a value, but not when passing it to a function.
     pub fn dereference(self) -> Result<Self, TemplateError> {
         let Self::Composite(kind, json) = self else {
             return Ok(self);
@@ -83,7 +83,7 @@ impl<'a> GoValue<'a> {
         }
     }
 
-    /// A pointer is true if it is set, even to `false`.
+    /// Any non-nil pointer is true, even if it points to `false`.
     pub fn is_true(&self) -> bool {
         match self {
             Self::Absent(_) => false,

@@ -16,9 +16,9 @@ pub enum UpstreamCause {
     /// The configured key or issuer does not exist.
     NotFound,
     KeyDisabled,
-    /// The configured name refers to another key than the pinned one.
+    /// The configured name refers to a key that differs from the pinned key.
     KeyChanged,
-    /// A setting, or a file that it names, cannot be used.
+    /// A setting, or a file that it refers to, is unusable.
     Configuration,
     /// The upstream issued a certificate that failed validation.
     InvalidCertificate,
@@ -52,7 +52,7 @@ impl UpstreamCause {
     }
 }
 
-/// A failure of an upstream CA. The caller adds the upstream's name.
+/// An error from an upstream CA. The caller adds the upstream's name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{problem}")]
 pub struct UpstreamError {
@@ -68,7 +68,7 @@ impl UpstreamError {
         Self { cause, problem }
     }
 
-    /// Creates an error whose problem is `error` with all its sources.
+    /// Creates an error whose description consists of `error` and its chain of sources.
     #[must_use]
     pub fn caused_by(cause: UpstreamCause, error: &dyn std::error::Error) -> Self {
         Self::new(cause, describe_with_causes(error))

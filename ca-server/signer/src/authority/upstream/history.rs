@@ -1,7 +1,8 @@
-//! Remembers, across restarts, that this server's upstream configuration has already been in effect.
+//! Records persistently that this server's upstream configuration has already been in effect.
 //!
-//! The replicated state cannot tell a stale configuration from a deliberate return to an earlier upstream. The server
-//! can: a stale one has not changed since it matched the active authority.
+//! The replicated state alone cannot distinguish a stale configuration from a deliberate return to an earlier upstream.
+//! The server can distinguish them locally, because a stale configuration has not changed since it last matched the
+//! active authority.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ const FILE: &str = "upstream-in-effect";
 #[derive(Debug)]
 pub(super) struct UpstreamHistory {
     path: PathBuf,
-    /// The digest of the configuration that was in effect, as in the file.
+    /// The digest of the configuration that was in effect, as stored in the history file.
     recorded: Option<Vec<u8>>,
 }
 
@@ -27,7 +28,7 @@ impl UpstreamHistory {
         Self { path, recorded }
     }
 
-    /// Returns true if this configuration has been in effect since it last changed.
+    /// Returns true if this configuration has been in effect at any time since it was last changed.
     pub fn update(
         &mut self,
         disk: &dyn Disk,
@@ -54,7 +55,8 @@ impl UpstreamHistory {
     }
 }
 
-/// Returns `None` for a server without an `[upstream]` table, which never moves the cluster.
+/// Returns `None` if the server has no `[upstream]` table, in which case it never migrates the cluster to another
+/// upstream.
 fn digest(setting: &UpstreamSetting, pinned: Option<&Pinned>) -> Option<Vec<u8>> {
     let mut digest = Sha256::new_with_prefix(match setting {
         UpstreamSetting::Unset => return None,

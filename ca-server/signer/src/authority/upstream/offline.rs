@@ -1,4 +1,4 @@
-//! The two halves of a signing ceremony at an offline CA: exporting a CSR, and importing its certificate.
+//! The two steps of a signing ceremony with an offline CA: exporting a CSR, and importing the signed certificate.
 //!
 //! The imported certificate is the cluster's X.509 authority itself, so a path length of 0 suffices.
 
@@ -19,7 +19,7 @@ use crate::authority::lifecycle::NewAuthoritySpec;
 use crate::authority::rotation::{AuthorityRotation, RotationError};
 use crate::vault::keyring::{RecordKind, SealedRecord};
 
-/// The PEM file with the roots that an imported certificate may chain to.
+/// The PEM file containing the roots that an imported certificate may chain to.
 #[derive(Debug, Clone)]
 pub struct OfflineRoots(pub PathBuf);
 
@@ -38,8 +38,8 @@ fn rejected(problem: impl Into<String>) -> RotationError {
 }
 
 impl AuthorityRotation {
-    /// Generates a key, and returns the command that stores it with its CSR. This works under any configuration, so
-    /// that the ceremony can precede the move.
+    /// Generates a key, and returns the command that stores the key and its CSR. This works with any configuration, so
+    /// that the ceremony can take place before migrating to the offline CA.
     ///
     /// # Errors
     /// If the vault is sealed, or the cluster is hybrid.
@@ -83,7 +83,7 @@ impl AuthorityRotation {
     /// imports them.
     ///
     /// # Errors
-    /// If none is for the pending key, or SVIDs under it would not verify.
+    /// If no certificate matches the pending key, or SVIDs issued under the certificate would fail verification.
     pub fn draft_import(
         &self,
         certificates: Vec<Vec<u8>>,

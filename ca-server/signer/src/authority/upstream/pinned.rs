@@ -1,6 +1,6 @@
 //! The certificates that a server's configuration pins for its upstream.
 //!
-//! Only a pinned root can enter the trust bundle, so an upstream cannot change whom workloads trust.
+//! Only pinned roots can be added to the trust bundle, so an upstream CA cannot change which roots workloads trust.
 
 use std::path::Path;
 
@@ -14,17 +14,19 @@ use super::{SignedIntermediate, UPSTREAM_CLOCK_AHEAD_MAX, UpstreamCause, Upstrea
 
 /// Maximum length of an issuer chain, including the root.
 const CHAIN_MAX: usize = 4;
-/// Maximum number of pinned roots, and of the certificates in a response that are considered for a path.
+/// Maximum number of pinned roots. Also limits how many certificates from a response are considered during path
+/// building.
 pub(super) const CANDIDATES_MAX: usize = 8;
 /// Maximum number of paths that are validated.
 const PATHS_MAX: usize = 8;
 
-/// The pinned certificates, of which there is at least one.
+/// A non-empty set of pinned certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pinned {
     /// The signing certificate and its chain, with the root last.
     Issuer(Vec<CaCertificate>),
-    /// The accepted roots of a CA that returns its own chain. There are several while it changes its root.
+    /// The accepted roots for a CA that returns its own chain. Several roots are pinned while the CA is rotating its
+    /// root.
     Roots(Vec<CaCertificate>),
 }
 
@@ -53,7 +55,7 @@ impl Pinned {
     /// Reads a PEM file that starts with the signing certificate and ends with the root.
     ///
     /// # Errors
-    /// If the file cannot be read, or has anything but one to four CA certificates.
+    /// If the file cannot be read, or does not consist of one to four CA certificates.
     pub fn read_issuer(disk: &dyn Disk, path: &Path) -> Result<Self, UpstreamError> {
         read(disk, path, CHAIN_MAX).map(Self::Issuer)
     }
@@ -61,7 +63,7 @@ impl Pinned {
     /// Reads a PEM file of roots.
     ///
     /// # Errors
-    /// If the file cannot be read, or has anything but one to eight CA certificates.
+    /// If the file cannot be read, or does not consist of one to eight CA certificates.
     pub fn read_roots(disk: &dyn Disk, path: &Path) -> Result<Self, UpstreamError> {
         read(disk, path, CANDIDATES_MAX).map(Self::Roots)
     }
@@ -73,13 +75,13 @@ impl Pinned {
         }
     }
 
-    /// Returns true if the issuer and all certificates above it have an ML-DSA key.
+    /// Returns true if the issuer and all other certificates in its chain have an ML-DSA key.
     #[must_use]
     pub fn is_hybrid(&self) -> bool {
         matches!(self, Self::Issuer(chain) if chain.iter().all(CaCertificate::is_hybrid))
     }
 
-    /// Returns true if an authority with these issuers was created under these pins.
+    /// Returns true if an authority's issuer chain matches the pinned certificates.
     pub(crate) fn accepts(&self, issuers: &[Vec<u8>]) -> bool {
         let mut pins = self
             .certificates()
@@ -93,10 +95,12 @@ impl Pinned {
         }
     }
 
-    /// Checks all that can be known without the upstream, so that it is not asked for a useless certificate.
+    /// Runs all checks that do not require contacting the upstream, to avoid requesting a certificate that could not be
+    /// used.
     ///
     /// # Errors
-    /// If no authority under these pins would be valid at `now`, or be `hybrid` as required.
+    /// If an authority issued under the pinned certificates could not be valid at `now`, or could not satisfy the
+    /// `hybrid` requirement.
     pub fn check_can_sign(&self, hybrid: bool, now: Timestamp) -> Result<(), UpstreamError> {
         if hybrid && !self.is_hybrid() {
             return Err(misconfigured(
@@ -140,7 +144,8 @@ impl Pinned {
         Ok(())
     }
 
-    /// Returns the issuer chains, matched by name only, that may lead from the certificate to a pinned root.
+    /// Returns the candidate issuer chains from the certificate to a pinned root. Certificates are matched by name
+    /// only.
     #[must_use]
     pub fn candidate_paths(&self, signed: &SignedIntermediate) -> Vec<Vec<Vec<u8>>> {
         let pins = self
@@ -153,7 +158,7 @@ impl Pinned {
         let mut roots: Vec<_> = pins
             .filter_map(|der| Certificate::parse(der).ok())
             .collect();
-        // A renewed root may have the name and key of its predecessor.
+        // A renewed root may have the same name and key as its predecessor.
         roots.sort_by_key(|root| std::cmp::Reverse(root.content.validity.not_after));
         let others = signed.issuer_chain.iter().take(CANDIDATES_MAX);
         let others = others.filter_map(|der| Certificate::parse(der).ok());

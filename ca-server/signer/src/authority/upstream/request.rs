@@ -1,4 +1,5 @@
-//! The request that an upstream authority receives: a CSR, and the parameters that a CSR cannot carry.
+//! The signing request sent to an upstream authority. It consists of a CSR and the parameters that cannot be expressed
+//! in a CSR.
 
 use std::time::Duration;
 
@@ -18,10 +19,11 @@ use rcgen::{
 const SERIAL_NUMBER: &[u64] = &[2, 5, 4, 5];
 /// Maximum length of a common name (RFC 5280 appendix A.1). Trust domain names are ASCII.
 const COMMON_NAME_MAX: usize = 64;
-/// Length of an uncompressed P-256 point, with which a SubjectPublicKeyInfo ends.
+/// Length of the uncompressed P-256 point at the end of a SubjectPublicKeyInfo.
 const P256_POINT_BYTES: usize = 65;
 
-/// A request for an intermediate CA certificate. Only this crate creates one, for a key that it has just generated.
+/// A request for an intermediate CA certificate. It can be constructed only within this crate, and always refers to a
+/// freshly generated key.
 #[derive(Debug, Clone)]
 pub struct SigningRequest {
     csr: Vec<u8>,
@@ -29,7 +31,7 @@ pub struct SigningRequest {
 }
 
 impl SigningRequest {
-    /// Creates the request for a P-256 key. Only the template has the alternative key.
+    /// Creates the request for a P-256 key. The alternative key is included only in the template, not in the CSR.
     pub(crate) fn new(
         key: &SigningKey,
         alternative: Option<&SigningKey>,
@@ -52,8 +54,8 @@ impl SigningRequest {
         })
     }
 
-    /// Returns the PKCS#10 request in DER. It has the subject, the trust domain's SPIFFE ID and the extensions of a CA,
-    /// so an upstream can sign it verbatim.
+    /// Returns the DER-encoded PKCS#10 request. It contains the subject, the trust domain's SPIFFE ID and the CA
+    /// extensions, so an upstream can sign it verbatim.
     #[must_use]
     pub fn csr(&self) -> &[u8] {
         &self.csr
@@ -72,15 +74,15 @@ impl SigningRequest {
         validity.remaining(validity.issue_time())
     }
 
-    /// Returns the certificate that the cluster would like. An upstream may choose its own validity, serial number and
-    /// subject, and omit the SPIFFE ID.
+    /// Returns the template for the requested certificate. An upstream may override the validity, serial number and
+    /// subject, and may omit the SPIFFE ID.
     #[must_use]
     pub fn template(&self) -> &IntermediateRequest {
         &self.template
     }
 }
 
-/// Creates the CSR for an offline CA. Such CAs often require a common name, and a path length of 0.
+/// Creates the CSR for an offline CA. Offline CAs often require a common name and a path length of 0.
 pub(super) fn offline_csr(
     key: &SigningKey,
     trust_domain: &TrustDomain,

@@ -1,10 +1,10 @@
-//! The job that prepares X.509 authorities under an upstream CA, moves the cluster when the configuration changes, and
-//! reports failures.
+//! The job that prepares X.509 authorities under an upstream CA, migrates the cluster when the upstream configuration
+//! changes, and reports failures.
 //!
-//! Every server reads its pinned files, because any of them may become the leader. A remote upstream is contacted only
-//! when an authority is due, and by the leader; a follower steps in only when issuance is about to stop, or the active
-//! key has to be replaced. A new authority goes through the normal rotation, so it does not sign before relying parties
-//! can verify it.
+//! Every server reads its pinned files, because any server may become the leader. A remote upstream is contacted only
+//! when a new authority is due, and normally only by the leader. A follower takes over only if issuance is about to
+//! stop or the active key must be replaced. A new authority goes through the normal rotation, so it does not start
+//! signing until relying parties can verify it.
 
 use std::path::PathBuf;
 use std::sync::PoisonError;
@@ -35,22 +35,23 @@ use crate::authority::rotation::{
 
 /// How often the pinned files and the state are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a starting server checks whether its state is current, during the first interval.
+/// How often a newly started server checks whether its state is up to date. Used only during the first check interval.
 const START_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a follower waits between two attempts at a remote upstream.
+/// How long a follower waits between attempts to contact a remote upstream.
 const FOLLOWER_RETRY_DELAY: Duration = Duration::from_mins(5);
-/// Warn when the upstream certificate has this much time left, or this fraction of its lifetime if that is less.
+/// Warn when the upstream certificate's remaining validity falls below this duration or this fraction of its lifetime,
+/// whichever is less.
 const EXPIRY_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 const EXPIRY_WARNING_DIVISOR: u32 = 8;
 
-/// The state of the upstream as this server sees it, for metrics.
+/// This server's view of the upstream's status, used for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UpstreamStatus {
-    /// The cause of the last failure, and the time of the first one since the last success.
+    /// The cause of the most recent failure, and the time of the first failure since the last success.
     pub failure: Option<(UpstreamCause, Timestamp)>,
-    /// When issuance stops unless the upstream signs again. `None` without an upstream.
+    /// The time at which issuance will stop unless the upstream signs a new authority. `None` if there is no upstream.
     pub expires_at: Option<Timestamp>,
-    /// Whether it is time for an offline CA to sign.
+    /// Whether a new certificate from the offline CA is due.
     pub import_due: bool,
 }
 
@@ -80,7 +81,8 @@ pub async fn watch_upstream(
         retry: None,
         failure: None,
     };
-    // The first check can conclude little from an old state, and the second is a whole interval away.
+    // Wait for the state to catch up. A check against stale state is of little use, and the next check would be a full
+    // interval later.
     let catch_up = tokio::time::timeout(CHECK_INTERVAL, async {
         while !watch.is_current() {
             tokio::time::sleep(START_INTERVAL).await;
@@ -103,10 +105,10 @@ struct Situation {
     due: Option<bool>,
     /// Whether the active authority is missing, tainted or in the last sixth of its lifetime.
     is_urgent: bool,
-    /// Whether an operator, a server removal or a restore calls for another key than the active one.
+    /// Whether the active key must be replaced because of an operator request, a server removal or a restore.
     needs_new_key: bool,
     hybrid: bool,
-    /// When the last authority that can sign expires, or has expired.
+    /// The expiry time of the last authority that can sign. May be in the past.
     issuance_until: Option<Timestamp>,
 }
 
@@ -167,7 +169,8 @@ struct Retry {
     failed_at: Option<Instant>,
     delay: Duration,
     outage: Backoff,
-    /// Only an operator can fix a rejection, and the upstream may count it towards a lockout.
+    /// Backoff after a rejection. Rejections require operator intervention, and the upstream may count them towards a
+    /// lockout.
     rejection: Backoff,
     /// Each of these attempts issues a real CA certificate.
     invalid_certificate: Backoff,
@@ -208,8 +211,8 @@ struct Watch<'a> {
     /// The pins as last read successfully.
     pinned: Option<Pinned>,
     history: UpstreamHistory,
-    /// Whether the active authority has matched this configuration. If the cluster has moved on since, another server
-    /// has a newer one, and this server does not move the cluster back.
+    /// Whether the active authority has ever matched this configuration. If it no longer matches, another server has a
+    /// newer configuration, and this server does not revert the cluster to the old upstream.
     was_in_effect: bool,
     retry: Option<Retry>,
     failure: Option<Failure>,
@@ -265,8 +268,8 @@ impl Watch<'_> {
         newest.is_some_and(|newest| !self.matches(newest))
     }
 
-    /// Returns the least time before this server's first attempt and between its attempts, or `None` if it should make
-    /// none.
+    /// Returns the minimum delay before this server's first attempt and between subsequent attempts, or `None` if the
+    /// server should not make an attempt.
     fn attempt_delays(&self, situation: &Situation) -> Option<(Duration, Duration)> {
         let remote_timeout = match &self.job.upstream {
             UpstreamSetting::Unset | UpstreamSetting::Offline(_) => return None,
@@ -276,7 +279,8 @@ impl Watch<'_> {
             UpstreamSetting::Authority(_) | UpstreamSetting::Disabled => None,
         };
         let differs = self.differs(situation);
-        // Replacing an imported authority deletes its key, so a stale configuration file must not be enough.
+        // Replacing an imported authority deletes its key, so a stale configuration file alone must not trigger a
+        // replacement.
         let may_move = !situation.is_imported();
         if self.job.consensus.role() == RaftRole::Leader {
             let is_due = situation.due.is_some() && (may_move || situation.is_urgent);
@@ -288,7 +292,8 @@ impl Watch<'_> {
         match remote_timeout {
             None if !differs => Some((FOLLOWER_TAKEOVER_DELAY, FOLLOWER_TAKEOVER_DELAY)),
             _ if situation.is_urgent => Some((FOLLOWER_TAKEOVER_DELAY, FOLLOWER_RETRY_DELAY)),
-            // The leader's call must have ended, or both would obtain a certificate.
+            // Wait until the leader's call has finished or timed out, so that the two servers do not both obtain a
+            // certificate.
             Some(timeout) if situation.needs_new_key && !differs => {
                 let first = timeout.saturating_add(FOLLOWER_TAKEOVER_DELAY);
                 Some((first, FOLLOWER_RETRY_DELAY))
@@ -297,7 +302,7 @@ impl Watch<'_> {
         }
     }
 
-    /// A server that is catching up may see an authority that the cluster left long ago.
+    /// A server that is still catching up may see an authority that the cluster replaced long ago.
     fn is_current(&self) -> bool {
         let age = self.job.consensus.state_age();
         age.is_some_and(|age| age < CHECK_INTERVAL)
@@ -314,7 +319,8 @@ impl Watch<'_> {
             (self.retry, self.failure) = (None, None);
             return false;
         };
-        // A removed or isolated server would obtain a CA certificate at each retry, and could commit none.
+        // A removed or partitioned server would otherwise obtain a new CA certificate on every retry without being able
+        // to commit it.
         if !is_current {
             return false;
         }
@@ -378,7 +384,7 @@ impl Watch<'_> {
             if is_offline {
                 return format!("no certificate of the offline CA can be imported: {error}");
             }
-            // Reports between servers are truncated, so the time comes before the upstream's own words.
+            // Reports between servers are truncated, so put the remaining time before the upstream's error message.
             let (cause, left) = (error.cause.as_str(), situation.time_left());
             let (since, name) = (since.floor_to_second(), self.name());
             format!(
@@ -403,7 +409,7 @@ impl Watch<'_> {
 
         let has_issuers = !situation.issuers().is_empty();
         let signs_on_request = matches!(self.job.upstream, UpstreamSetting::Authority(_));
-        // Neither a tainted authority nor a missing one signs, so the time is up.
+        // If the authority is tainted or missing, issuance has already stopped.
         let until = situation.issuance_until.unwrap_or(situation.now);
         let is_late =
             |one: &Authority| !one.offline || one.tainted || import_due_at(one) <= situation.now;
@@ -416,7 +422,8 @@ impl Watch<'_> {
         };
     }
 
-    /// Describes an issuer that expires soon. For a remote CA, these are the issuers that it used last.
+    /// Describes an issuer that is about to expire. For a remote CA, the issuers from its most recent chain are
+    /// checked.
     fn expiry(&self, situation: &Situation) -> Option<String> {
         let validities: Vec<Validity> = match self.pinned.as_ref()? {
             Pinned::Issuer(chain) => chain.iter().map(CaCertificate::validity).collect(),
@@ -437,7 +444,7 @@ impl Watch<'_> {
     }
 }
 
-/// Explains why an offline CA has to sign a new authority, if it has to.
+/// Returns the reason why the offline CA must sign a new authority, if any.
 fn import_reason(situation: &Situation, differs: bool) -> Option<String> {
     let newest = situation.newest.as_ref()?;
     let reason = if newest.upstream_chain.is_empty() {

@@ -1,6 +1,6 @@
-//! Copies of a random KEK, each wrapped by one key service. Any one of them opens the vault.
+//! Copies of a random KEK, each wrapped by a different key service. Any single copy is enough to unseal the vault.
 //!
-//! The associated data names the server's vault key, so a copy is useless in another server's file.
+//! The associated data identifies the server's vault key, so a copy cannot be used in another server's file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use crate::vault::wrap::VaultKeyPair;
 /// Maximum number of copies.
 pub const KEK_SERVICES_MAX: usize = 8;
 
-/// The keys that wrap the KEK, by their names in the configuration.
+/// The keys that wrap the KEK, indexed by their configured names.
 pub type KekServices = BTreeMap<String, Arc<dyn KeyService>>;
 
 /// One copy, as it is stored.
@@ -36,8 +36,8 @@ pub(super) struct KekCopy {
 }
 
 impl SealedKeyPair {
-    /// Seals a key pair under a new KEK, in memory. Fails unless every service wraps that KEK and unwraps it again: a
-    /// permission to encrypt does not imply one to decrypt.
+    /// Seals a key pair under a new KEK, in memory. Fails unless every service can both wrap and unwrap the KEK,
+    /// because permission to encrypt does not imply permission to decrypt.
     pub async fn seal_wrapped(
         path: &Path,
         pair: &VaultKeyPair,
@@ -83,7 +83,7 @@ impl SealedKeyPair {
         Ok(copy)
     }
 
-    /// Decrypts the key pair with the copy that has this name.
+    /// Decrypts the key pair using the named copy of the KEK.
     pub async fn open_copy(
         &self,
         name: &str,
@@ -131,7 +131,7 @@ impl SealedKeyPair {
         names.collect()
     }
 
-    /// Part of the stored format. It is text, because services record it in their audit logs.
+    /// The associated data is part of the stored format. It is text because key services record it in their audit logs.
     fn associated_data(&self) -> String {
         let digest = hex::encode(Sha256::digest(self.public.as_bytes()));
         format!("mintmark-kek-v2:{digest}")

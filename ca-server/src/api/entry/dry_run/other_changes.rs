@@ -26,7 +26,7 @@ pub(super) struct OtherChanges<'a> {
 }
 
 impl OtherChanges<'_> {
-    /// Tries the changes of one stage. `accepted` are the entries that this dry run has created or updated.
+    /// Dry-runs the changes in one stage. `accepted` contains the entries that this dry run has created or updated.
     pub(super) async fn try_stage(
         &mut self,
         stage: Stage,
@@ -101,7 +101,7 @@ impl Rehearsal<'_> {
     }
 }
 
-/// Returns the API method that proposes a command, or `None` if callers may not try the command.
+/// Returns the API method that proposes a command, or `None` if the command is not allowed in a dry run.
 const fn action_of(body: &Body) -> Option<Action> {
     Some(match body {
         Body::PutTokenIssuer(_) => Action::PutIssuer,

@@ -1,6 +1,7 @@
 //! Revokes unused join tokens.
 //!
-//! A revocation only takes access away, so it needs no approval. It survives a restore because no token outlives its epoch.
+//! Revoking a token only removes access, so it does not require approval. A revocation survives a restore because
+//! tokens never outlive their epoch.
 
 use mintmark_governance::role::Permission;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -28,11 +29,11 @@ impl State {
         let subject = join_token_leaf_subject(&hash);
         let is_live = |token: &&JoinToken| token.expires_at_ms > context.now.unix_millis();
         let token = self.tokens.get(&hash).filter(is_live);
-        // A token outside the caller's scopes is reported like one that does not exist.
+        // A token outside the caller's scopes is reported as not found.
         let Some(token) = token.filter(|token| may_revoke(context, token)) else {
             return Err(CommandRefusal::no_join_token(subject));
         };
-        // Reporting success would suggest that whoever joined has lost access.
+        // Reporting success would wrongly imply that the node that used the token has lost access.
         if !token.consumed_by_spki_sha256.is_empty() {
             return Err(match token.agent_id.strip_prefix("server/") {
                 Some(node_id) => CommandRefusal::token_used_by_server(node_id),

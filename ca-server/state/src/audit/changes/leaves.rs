@@ -1,7 +1,7 @@
 //! Writes changes into audit leaves, and reads them back.
 //!
-//! A leaf has a fixed maximum size and a change does not. Whatever does not fit follows in continuation leaves, so that
-//! padding an object cannot push a field out of the log.
+//! Leaves have a fixed maximum size, but changes do not. Fields that do not fit are written to continuation leaves, so
+//! that padding an object cannot push a field out of the log.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,8 @@ use super::{Fields, values_after};
 use crate::audit::{LEAF_LENGTH_MAX, commitment};
 
 const CONTINUATION_SUFFIX: &str = ".continued";
-/// A continuation has the hash of a longer actor, subject or ID, so that most of it is left for fields.
+/// Maximum length of an actor, subject or ID in a continuation leaf. Longer values are hashed, to leave most of the
+/// space for fields.
 const REPEATED_TEXT_MAX: usize = 160;
 /// Encoded size of `FieldChange::split`.
 const SPLIT_FLAG_BYTES: usize = 2;
@@ -27,7 +28,7 @@ const POLICY_ACTION: &str = "policy_action";
 const POLICY_SUBJECT: &str = "policy_subject";
 const REQUESTED_AT: &str = "requested_at";
 
-/// Returns true for the action of a leaf that continues the change of the previous one.
+/// Returns true if this action marks a leaf as a continuation of the previous leaf's change.
 #[must_use]
 pub fn is_continuation(action: &str) -> bool {
     action.ends_with(CONTINUATION_SUFFIX)
@@ -44,14 +45,14 @@ pub(crate) fn attach_pending_change(
         "server.admit" => leaf.action == "token.create",
         action => leaf.action == action,
     };
-    // A command with a single change may draw its subject later, as for a join token.
+    // A command with a single change may determine its subject later, as it does for a join token.
     let is_only = pending.len() == 1;
     let is_it = |one: &Change| has_action(one) && (is_only || one.subject == leaf.subject);
     let Some(position) = pending.iter().position(is_it) else {
         return;
     };
     let mut change = pending.remove(position);
-    // An entry's leaf brings its own diff, which also reflects earlier items of the same batch.
+    // An entry's leaf already has its own diff, which also reflects earlier items in the same batch.
     if let Some(own) = leaf.change.take() {
         change.fields.retain(|one| is_relation(&one.field));
         change.fields.splice(..0, own.fields);
@@ -70,7 +71,8 @@ pub(crate) fn attach_pending_change(
 /// The change in an audit leaf, as the site policy saw it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordedChange {
-    /// When the action was requested, which is earlier than its leaf if it waited for approval.
+    /// The time at which the action was requested. This is earlier than the leaf's time if the action required
+    /// approval.
     pub requested_at: Timestamp,
     /// The change, with its action and subject.
     pub change: Change,
@@ -161,7 +163,8 @@ fn push_to(field: &mut FieldChange, value: &Value) {
     }
 }
 
-/// Moves values into the leaf while they fit. Returns by how many bytes the next one is too long.
+/// Moves values into the leaf while they fit. Returns the number of bytes by which the next value exceeds the available
+/// space.
 fn fill(leaf: &mut Leaf, values: &mut VecDeque<Value>) -> usize {
     while let Some(value) = values.front() {
         let fields = &mut leaf.change.get_or_insert_default().fields;
@@ -182,8 +185,8 @@ fn fill(leaf: &mut Leaf, values: &mut VecDeque<Value>) -> usize {
 /// Distributes `fields` over a leaf and as many continuations as needed. The leaf must already have its `change`, with
 /// room reserved for the number of continuations.
 ///
-/// Callers with a scope see the first leaf of an object in that scope, but never a continuation. Values that can belong
-/// to another scope therefore always go into continuations.
+/// Callers with a scoped role can see the first leaf for an object in their scope, but never its continuations. Values
+/// that may belong to another scope are therefore always placed in continuations.
 pub(crate) fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf> {
     let has_moved = fields.iter().any(|one| {
         LOCATION_FIELDS.contains(&one.field.as_str())
@@ -225,7 +228,7 @@ pub(crate) fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf
     std::iter::once(first).chain(continuations).collect()
 }
 
-/// The action keeps its prefix, so that a filter such as `entry.*` passes the continuation too.
+/// The action keeps its prefix, so that a filter such as `entry.*` also matches the continuation.
 fn continuation(first: &Leaf, index: u64) -> Leaf {
     let family = first.action.split('.').next().unwrap_or_default();
     let short = |text: &str| match text.len() > REPEATED_TEXT_MAX {
@@ -261,7 +264,7 @@ pub struct ChangeAssembler {
 }
 
 impl ChangeAssembler {
-    /// Takes the next leaf, and returns the events that it completes. If a continuation is missing, its event is
+    /// Processes the next leaf and returns any completed events. If a continuation is missing, the incomplete event is
     /// returned with a nonzero `continuations`.
     pub fn push(&mut self, leaf: Leaf) -> Vec<Leaf> {
         let mut events = Vec::new();

@@ -1,6 +1,7 @@
 //! The fields of entries, grants and the other objects that commands change.
 //!
-//! Messages are destructured without `..`, so a new field does not compile until it is shown or explicitly ignored.
+//! Messages are destructured without `..`, so adding a field causes a compile error until the field is included or
+//! explicitly ignored.
 
 use mintmark_governance::operator::PERSON_SELECTOR_PREFIX;
 use mintmark_governance::workload_secret::WorkloadSecret;
@@ -29,7 +30,7 @@ pub(crate) fn selector_text(selector: &Selector) -> String {
 
 pub(crate) fn entry_fields(entry: &Entry) -> Fields {
     let Entry {
-        // The ID is the subject of the change, and `apply()` assigns the other two.
+        // The ID is the subject of the change, and `apply()` assigns the revision and creation time.
         id: _,
         revision: _,
         created_at_seconds: _,
@@ -106,13 +107,13 @@ pub fn entry_from_fields(
     })
 }
 
-/// Returns the entry as it was before an assembled leaf, if the leaf records all of it.
+/// Returns the entry as it was before the change in an assembled leaf, if the leaf records the complete entry.
 #[must_use]
 pub fn entry_before(leaf: &Leaf) -> Option<Entry> {
     recorded_entry(leaf, values_before)
 }
 
-/// Returns the entry as it was after an assembled leaf, if the leaf records all of it.
+/// Returns the entry as it was after the change in an assembled leaf, if the leaf records the complete entry.
 #[must_use]
 pub fn entry_after(leaf: &Leaf) -> Option<Entry> {
     recorded_entry(leaf, values_after)
@@ -146,7 +147,7 @@ impl State {
         action: &str,
         entries: impl IntoIterator<Item = &'a Entry>,
     ) -> Vec<Change> {
-        // Other actors have no policy and no approvers, and the audit event of an entry has its own diff.
+        // Other actors are not subject to the policy or to approval, and an entry's audit event has its own diff.
         if !is_remote(actor) {
             return Vec::new();
         }
@@ -171,7 +172,7 @@ impl State {
         entries.into_iter().map(change).collect()
     }
 
-    /// Compares a grant with the stored one that has its ID.
+    /// Compares a grant with the stored grant that has the same ID.
     pub(crate) fn grant_change(&self, action: &str, after: &Grant) -> Change {
         let before = after.id.parse().ok().and_then(|id| self.grant(&id));
         let before = before.map(|old| self.grant_fields(&Grant::from(old)));
@@ -201,8 +202,8 @@ impl State {
             .text("basis", basis)
     }
 
-    /// Names a user only by their operator ID. Their selector is derived from their name at the provider, and could
-    /// never be erased from the log.
+    /// Identifies a user by operator ID only. The user's selector is derived from their name at the identity provider,
+    /// and could never be erased from the log.
     fn holder_text(&self, selector: &Selector) -> String {
         let text = selector_text(selector);
         if !selector.value.starts_with(PERSON_SELECTOR_PREFIX) {
@@ -275,7 +276,7 @@ pub(crate) fn witness_fields(settings: &WitnessSettings) -> Fields {
         .number("grace_seconds", *grace_seconds)
 }
 
-/// Lists the fields that the cluster stores for an authority of another server. It ignores all others.
+/// Lists the fields that the cluster stores for a foreign authority. All other fields are ignored.
 pub(crate) fn foreign_authority_fields(authority: &Authority) -> Fields {
     Fields::default()
         .text("kind", authority_kind_name(authority.kind()))
@@ -288,7 +289,7 @@ pub(crate) fn foreign_authority_fields(authority: &Authority) -> Fields {
 
 pub(crate) fn secret_fields(secret: &WorkloadSecret) -> Fields {
     let WorkloadSecret {
-        // The name is the subject, the time is the event's, and access has events of its own.
+        // The name is recorded as the subject and the time as the event time. Access changes have their own events.
         name: _,
         changed_at: _,
         entry_ids: _,

@@ -1,5 +1,5 @@
-//! Context for a change, from the privilege model: the access that an identity confers, and who can
-//! obtain that identity.
+//! Adds context from the privilege model to a change: the access that an identity confers, and who can obtain that
+//! identity.
 
 use std::collections::BTreeSet;
 
@@ -16,24 +16,25 @@ use crate::State;
 use crate::agents::join_tokens::join_token_leaf_subject;
 use crate::governance::privilege::{Gain, Holder, Privilege, Target};
 
-/// The field with the further identities that the holder of an entry, a join token or a minted SVID can obtain.
+/// The field that lists the additional identities available to the holder of an entry, a join token or a minted SVID.
 pub const LEADS_TO: &str = "leads_to";
 /// The field that is set if [`LEADS_TO`], [`SECRETS`] and [`PRIVILEGES`] are incomplete.
 pub const LEADS_TO_TRUNCATED: &str = "leads_to_truncated";
-/// The field with the names of the secrets that become readable through the change.
+/// The field that lists the secrets that the change makes readable.
 pub const SECRETS: &str = "secrets";
-/// The field with the roles, marks and delegations that become available through the change.
+/// The field that lists the roles, marks and delegations that the change makes available.
 pub const PRIVILEGES: &str = "privileges";
-/// The field, in requests only, with the entries, join tokens and API keys through which the change can be used.
+/// The field that lists the entries, join tokens and API keys through which the change can be used. It is present only
+/// in requests.
 pub const REACHED_BY: &str = "reached_by";
 
 /// Limits on each list, which bound the size of requests and audit events.
 const LIST_ITEMS_MAX: usize = 200;
 const LIST_BYTES_MAX: usize = 16 * 1024;
-/// The entries and privileges that `apply()` visits for one command, however many items it has.
+/// Maximum number of entries and privileges that `apply()` visits per command, regardless of the number of items.
 const VISITS_MAX: usize = 10_000;
 
-/// Returns true for a field that describes the surroundings of an object, and not the object itself.
+/// Returns true if the field describes an object's relationships rather than the object itself.
 #[must_use]
 pub fn is_relation(field: &str) -> bool {
     [
@@ -46,7 +47,7 @@ pub fn is_relation(field: &str) -> bool {
     .contains(&field)
 }
 
-/// The work that remains for one command. Once it is used up, further lists are marked as truncated.
+/// The remaining work budget for one command. Once it is exhausted, further lists are marked as truncated.
 #[derive(Debug)]
 pub(crate) struct Budget(usize);
 
@@ -78,7 +79,7 @@ fn take_bounded(items: impl Iterator<Item = String>) -> (Vec<String>, bool) {
     (taken, false)
 }
 
-/// Lists the gains found by walking the privilege graph, excluding the starting identity.
+/// Lists the access reachable in the privilege graph, excluding the starting identity.
 fn reach<'a>(
     gains: impl Iterator<Item = Gain<'a>>,
     own_id: &str,
@@ -191,7 +192,7 @@ impl State {
             .iter()
             .flat_map(|one| one.holder_spiffe_ids())
             .collect();
-        // A mark belongs to the SPIFFE ID, so other entries with that ID count too.
+        // A mark applies to the SPIFFE ID, so include other entries with the same ID.
         let marked = entries.iter().filter(|one| one.admin || one.downstream);
         let ids = holders.iter().chain(marked.map(|one| &one.spiffe_id));
         let targets = ids
@@ -223,7 +224,7 @@ impl State {
             ));
         }
         for key in grant.iter().flat_map(|one| self.api_keys_with(one)) {
-            // A rotation hands out a new secret, so it must void the request.
+            // Rotating a key issues a new secret, so it must invalidate the request.
             let newest = key.secrets.iter().map(|secret| secret.created_at).max();
             let newest = newest.map(|time| format!(", last secret created at {time}"));
             sources.insert(format!("API key {}{}", key.id, newest.unwrap_or_default()));
@@ -238,7 +239,7 @@ fn entry_source(entry: &RegistrationEntry) -> String {
     format!("entry {}: {id} below {parent} for {selectors}", entry.id)
 }
 
-/// Sources beyond the limits are hashed, so that a change among them still voids the request.
+/// Sources beyond the limits are hashed, so that a change to any of them still invalidates the request.
 fn reached_by(sources: &BTreeSet<String>) -> Option<FieldChange> {
     let (mut shown, is_truncated) = take_bounded(sources.iter().cloned());
     if is_truncated {

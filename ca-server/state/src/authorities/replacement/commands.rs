@@ -109,7 +109,7 @@ impl ReviewedCommand for ControlReplacement {
     }
 
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
-        // The audit action names the order, and there is no other field.
+        // The audit action already identifies the operation, and the command has no other fields.
         Vec::new()
     }
 

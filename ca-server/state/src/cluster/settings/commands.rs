@@ -90,7 +90,7 @@ impl ReviewedCommand for ChangeSettings {
     }
 }
 
-/// Returns the first format that has all of these settings.
+/// Returns the earliest format that supports all of these settings.
 fn settings_format(settings: &Settings) -> u32 {
     if settings.jwt_key() != JwtKey::ShortLived || settings.jwt_key_life_seconds != 0 {
         FORMAT_RELEASE_0_3

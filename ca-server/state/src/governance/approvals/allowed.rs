@@ -1,7 +1,7 @@
-//! The changes of actions that a server performs with its own secrets (`AllowOnce`).
+//! Computes the changes for actions that a server performs using its own secrets (`AllowOnce`).
 //!
-//! The policy and approvers judge such an action before the server draws its token or signs its SVID. The command that
-//! follows carries the action in its actor, so that the audit log records what was judged.
+//! The policy and approvers evaluate these actions before the server generates the token or signs the SVID. The
+//! subsequent command includes the action in its actor, so that the audit log records exactly what was evaluated.
 
 use std::mem::discriminant;
 
@@ -21,7 +21,7 @@ use crate::governance::api_keys::api_key_leaf_subject;
 use crate::governance::privilege::Holder;
 use crate::{State, authority_kind_name};
 
-/// Returns the action that the actor's command carries out. Before format 7, commands do not name it.
+/// Returns the action that the actor's command performs. Before format 7, commands do not include the action.
 pub(crate) fn allowed_action(actor: &Actor) -> Option<Allowed> {
     AllowOnce::decode(&*actor.allowed_action).ok()?.action
 }
@@ -34,7 +34,8 @@ impl State {
             return actor;
         }
         let action = Some(match action {
-            // The intent has these, and only mints with equal actors can share a batch.
+            // Clear these fields, because they are already in the intent, and mint requests can only be batched if
+            // their actors are equal.
             Allowed::Mint(mint) => Allowed::Mint(MintSvid {
                 spiffe_id: String::new(),
                 spki_sha256: Vec::new(),
@@ -48,7 +49,8 @@ impl State {
         }
     }
 
-    /// Returns the changes of the action in `actor`, or of `derived` if the actor has none of that kind.
+    /// Returns the changes for the action in `actor`, falling back to `derived` if the actor has no action of that
+    /// kind.
     pub(crate) fn carried_out_changes(&self, actor: &Actor, derived: Allowed) -> Vec<Change> {
         let is_same_kind = |one: &Allowed| discriminant(one) == discriminant(&derived);
         let action = allowed_action(actor).filter(is_same_kind);
@@ -122,7 +124,7 @@ impl State {
                 let fields = fields
                     .text("label", &key.label)
                     .number("life_seconds", key.life_seconds);
-                // The ID is drawn later, so no grant can name it yet.
+                // The ID is generated later, so no grant can refer to it yet.
                 let any = OperatorId::from_bytes([0; 16]);
                 self.with_reach(created("key.create", "", fields), Holder::ApiKey(&any))
             }

@@ -1,4 +1,4 @@
-//! Registers and revokes the WebAuthn authenticators that users approve with.
+//! Registers and revokes the WebAuthn authenticators that are used to approve requests.
 //!
 //! Registration requires proof of possession. Revocation is permanent and applies to all operators, and it removes the
 //! authenticator's approvals from requests that have not been executed. Only assertions from the cluster's approval
@@ -138,7 +138,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Returns the authenticator of an assertion if its owner can currently approve with it.
+    /// Returns the authenticator that produced an assertion, if its owner is currently allowed to approve with it.
     pub(super) fn usable_authenticator(
         &self,
         assertion: &Assertion,
@@ -182,7 +182,8 @@ impl State {
             client_data: &assertion.client_data,
             signature: &assertion.signature,
         };
-        // A server of release 0.3 rejects an RSA key as a wrong assertion, so this one must do the same.
+        // Servers running release 0.3 reject assertions from RSA keys as invalid, so this server must do the same while
+        // the cluster uses their format.
         let is_supported = || {
             self.accepts_rsa_authenticators()
                 || webauthn::key_algorithm(public_key) == JwsAlgorithm::Es256

@@ -89,7 +89,8 @@ impl ReviewedCommand for ChangeApprovalRule {
 impl ReplicatedCommand for OpenRequest {
     fn rules(&self) -> Rules<'_> {
         let action_format = match decode_action(&self.action) {
-            // Every release refuses these, and nested requests must not cause unbounded recursion.
+            // All releases reject undecodable and nested requests. Don't recurse into a nested request, since the depth
+            // would be unbounded.
             None | Some(Body::OpenRequest(_)) => FORMAT_RELEASE_0_3,
             Some(action) => described(&action).rules().min_format,
         };
@@ -131,7 +132,8 @@ impl ReviewedCommand for OpenRequest {
     }
 
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
-        // Servers evaluate the policy on the requested action, and its events record the changes when it runs.
+        // Servers evaluate the policy against the requested action instead, and the changes are recorded in that
+        // action's audit events when it runs.
         Vec::new()
     }
 

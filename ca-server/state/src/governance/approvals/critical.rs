@@ -1,7 +1,8 @@
 //! Decides whether a command needs approval.
 //!
-//! A command is critical if it grants privileges or takes something away from the whole trust domain. Revoking a single
-//! party's access never waits for approval. Each command declares this in its `ReviewedCommand` implementation.
+//! A command is critical if it grants privileges or has a destructive effect on the whole trust domain. Revoking a
+//! single party's access never requires approval. Each command declares whether it is critical in its `ReviewedCommand`
+//! implementation.
 
 use mintmark_governance::grant::Grant;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -14,7 +15,8 @@ use crate::core::command::reviewed;
 use crate::core::refusals::Decision;
 
 impl State {
-    /// Returns true if this actor's command needs approval first. Commands on the admin socket never do.
+    /// Returns true if this actor's command requires approval. Commands sent over the admin socket never require
+    /// approval.
     #[must_use]
     pub fn needs_approval(&self, actor: &Actor, body: &Body) -> bool {
         is_remote(actor)
@@ -31,7 +33,7 @@ impl State {
         self.is_critical(body) || is_demanded()
     }
 
-    /// Returns true if a command grants privileges or takes something away from the whole trust domain.
+    /// Returns true if a command grants privileges or has a destructive effect on the whole trust domain.
     pub(super) fn is_critical(&self, body: &Body) -> bool {
         reviewed(body).is_some_and(|command| command.is_critical(self))
     }

@@ -1,8 +1,9 @@
 //! Executes approved actions.
 //!
-//! An action runs with its last approval. If it needs a server's secrets, the approval instead allows a server to
-//! perform it once. At that moment the requester and the approvers must still be authorized, and the affected objects
-//! must be unchanged since the approvers saw them. An approval covers one action and is consumed by it.
+//! An action runs when it receives its last approval. If the action requires a server's secrets, the approval instead
+//! authorizes a server to perform it once. At execution time, the requester and the approvers must still be authorized,
+//! and the affected objects must not have changed since the approvers reviewed them. An approval covers a single action
+//! and is consumed by it.
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -72,7 +73,7 @@ impl State {
         self.append_request_leaf(context, "request.void", id, |_| {});
     }
 
-    /// Voids an approved request that `find_approval` would refuse, so that its state says so.
+    /// Voids an approved request that `find_approval` would reject, so that its status shows that it is unusable.
     pub(super) fn void_if_unusable(&mut self, context: &mut ApplyContext<'_>, id: &RequestId) {
         let is_unusable = |request: &ActionRequest| {
             request.state() == RequestState::Approved
@@ -87,7 +88,7 @@ impl State {
         }
     }
 
-    /// Returns the action if the requester is still authorized to request it, its approvals still count, and the
+    /// Returns the action if the requester is still authorized to request it, the approvals are still valid, and the
     /// affected objects are unchanged.
     pub(super) fn current_action(
         &self,
@@ -105,7 +106,7 @@ impl State {
         let objects = self.affected_objects_sha256(&action).ok()?;
         let by_admins_only = self.check_may_request(actor, &action, now).ok()?;
         let is_same = objects == request.objects_sha256 && request.epoch == self.epoch();
-        // A requester who has since lost a role needs different approvers.
+        // If the requester has since lost a role, the request may require different approvers.
         (is_same && (!by_admins_only || request.by_admins_only)).then_some(action)
     }
 
@@ -159,7 +160,7 @@ impl State {
         result
     }
 
-    /// The requester does not need to be signed in any longer.
+    /// The requester does not have to still be signed in.
     fn roles_of_requester(&self, actor: &Actor, now: Timestamp) -> ScopedRoles {
         if actor.kind() != Kind::Operator {
             return ScopedRoles::admin();
@@ -231,14 +232,14 @@ pub(super) fn requester(request: &ActionRequest) -> Actor {
     }
 }
 
-/// Returns true if the command was accepted and, if it has items, at least one of them was.
+/// Returns true if the command was accepted. For a batch, at least one item must have been accepted.
 fn has_done_something(result: &CommandResult) -> bool {
     let mut items = result.items.iter();
     result.refusal() == Refusal::Unspecified
         && (result.items.is_empty() || items.any(|item| item.refusal() == Refusal::Unspecified))
 }
 
-/// Returns `None` if the approval does not cover the command, and otherwise whether the command consumes it.
+/// Returns whether the command consumes the approval, or `None` if the approval does not cover the command.
 fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
     let is_it = match (allowed.action.as_ref()?, body) {
         (Allowed::Mint(mint), Body::IssueBatch(batch)) => {
@@ -283,7 +284,7 @@ fn uses_up(allowed: &AllowOnce, body: &Body, now: Timestamp) -> Option<bool> {
             let mut revoked = body.revoked_authorities.iter();
             body.epoch == allowed.epoch && revoked.all(|id| allowed.authorities.contains(id))
         }
-        // Before the new epoch starts, revocations that the restore lost are repeated.
+        // Revocations that were lost in the restore are replayed before the new epoch starts.
         (Allowed::ConfirmRestore(allowed), Body::TaintAuthority(body)) => {
             let is_named = allowed.authorities.contains(&body.authority_id);
             return is_named.then_some(false);

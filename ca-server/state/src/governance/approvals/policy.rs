@@ -3,8 +3,8 @@
 //! This module stores the policy and determines which commands it applies to. A command that was evaluated against an
 //! older policy is rejected. Revoking access and changing the policy are never subject to it.
 //!
-//! Servers evaluate the policy before they propose a command, because `apply()` must give the same result in every
-//! release and on every host, however slow.
+//! Servers evaluate the policy before proposing a command, because `apply()` must produce the same result in every
+//! release and on every host, regardless of the host's speed.
 
 use mintmark_proto::mintmark::approval::v1::Policy;
 use mintmark_proto::mintmark::raft::v1::command::Body;
@@ -77,7 +77,7 @@ impl State {
 
     /// Returns true if `apply()` enforces the policy's verdict on this command when a remote actor sends it.
     pub(super) fn is_governed_by_policy(&self, body: &Body) -> bool {
-        // Servers of earlier formats neither evaluate the policy for this command nor check that it was evaluated.
+        // In earlier formats, servers do not evaluate the policy for this command or check that it was evaluated.
         let is_premature =
             matches!(body, Body::ChangeSecretAccess(_)) && self.format_version() < FORMAT_GUARDS;
         !is_premature && reviewed(body).is_some_and(|command| command.is_governed_by_policy(self))

@@ -19,11 +19,11 @@ use crate::State;
 use crate::core::apply_context::ApplyContext;
 use crate::core::refusals::expand_refusal_reasons;
 
-/// Maximum number of copies per call, because a copy takes time in proportion to the state.
+/// Maximum number of state copies per call, since the cost of a copy is proportional to the size of the state.
 const COPIES_MAX: usize = 4;
 
 impl State {
-    /// Applies a command as if it had any approvals that it needs. Call this only on a copy of the state.
+    /// Applies a command as if all required approvals had been granted. Only call this on a copy of the state.
     pub fn rehearse(&mut self, actor: &Actor, body: &Body, now: Timestamp) -> CommandResult {
         let context = self.rehearsal_context(actor, now);
         let allowed = if self.needs_approval(actor, body) {
@@ -43,7 +43,7 @@ impl State {
         result
     }
 
-    /// Explains why each of these requests cannot succeed at present. Requests without an obstacle are left out.
+    /// Returns the reason why each of these requests cannot currently succeed. Requests that can succeed are omitted.
     #[must_use]
     pub fn request_obstacles(&self, requests: &[&ActionRequest], now: Timestamp) -> Vec<Obstacle> {
         let (mut copy, mut copies) = (None::<Self>, 0_usize);
@@ -66,7 +66,7 @@ impl State {
                     ));
                 }
             }
-            // A refusal counts only on a fresh copy, because an earlier attempt may have caused it.
+            // Confirm the refusal on a fresh copy, because it may have been caused by an earlier attempt.
             copies = copies.saturating_add(1);
             attempt(copy.insert(self.clone()))
         };

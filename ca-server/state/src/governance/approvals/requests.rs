@@ -1,7 +1,7 @@
 //! Opens and denies requests for critical actions.
 //!
-//! The requester must be authorized to perform the action if there were no approval rule, or be requesting a role that
-//! only admins can grant. Approvals are checked in `signatures`, and approved actions run in `execution`.
+//! The requester must either be authorized to perform the action in the absence of an approval rule, or be requesting a
+//! role that only admins can grant. Approvals are checked in `signatures`, and approved actions run in `execution`.
 
 use std::time::Duration;
 
@@ -100,7 +100,7 @@ impl State {
         self.check_room(&context.actor.spiffe_id)?;
         let requester = SpiffeId::parse(&context.actor.spiffe_id).ok();
         let operator = requester.and_then(|id| self.operator(&id.operator()?));
-        // A tool needs one more approval, because an approver might hold its API key.
+        // A request from a tool requires one extra approval, because an approver might have the tool's API key.
         let of_tool = u32::from(!operator.is_some_and(is_person));
         let delay = Duration::from_secs(rule.delay_seconds);
         let due_at = context.now.saturating_add(delay);
@@ -215,7 +215,8 @@ impl State {
         }
     }
 
-    /// An emergency has no approver, so the requester must have signed in as recently as an approver would.
+    /// Emergency actions have no approver, so the requester must meet the recent sign-in requirement that normally
+    /// applies to approvers.
     fn check_emergency(&self, context: &ApplyContext<'_>, request: &ActionRequest) -> Decision<()> {
         let action = decode_action(&request.action);
         let is_forbidden = self

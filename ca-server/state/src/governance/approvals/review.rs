@@ -1,4 +1,4 @@
-//! Computes a command's changes for each of their readers: the site policy, approvers and the audit log.
+//! Computes a command's changes for each consumer: the site policy, approvers and the audit log.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ impl State {
         }
         let actor = context.actor;
         let mut changes = self.changes_of(actor, body);
-        // The policy saw the surroundings as they were at the time of the request.
+        // Use the fields from the request, because the policy was evaluated against the state at the time of the
+        // request.
         let request = context
             .approval
             .and_then(|one| self.action_request(&one.request));
@@ -57,7 +58,8 @@ impl State {
             }
         }
         if is_remote(actor) && !changes.is_empty() && self.is_governed_by_policy(body) {
-            // The policy judges a confirmed restore as a whole, and not the withdrawals that it repeats.
+            // The policy evaluates a restore confirmation as a whole, rather than the individual revocations that it
+            // replays.
             let action = allowed_action(actor);
             let judged = action.is_some().then_some(AllowOnce { action });
             let judged = judged.as_ref().map(|one| audit_action_and_subject(one).0);
@@ -69,8 +71,8 @@ impl State {
         changes
     }
 
-    /// Returns the changes that approvers see and sign. An approval of an identity is also an approval of everyone who
-    /// can obtain it, so a last item without an action lists those.
+    /// Returns the changes that approvers review and sign. Approving an identity also approves everyone who can obtain
+    /// it, so these parties are listed in a final item that has no action.
     pub(super) fn changes_for_approvers(&self, actor: &Actor, action: &Body) -> ChangeList {
         if self.format_version() < FORMAT_GUARDS {
             return ChangeList::default();
@@ -103,10 +105,11 @@ impl State {
         }
     }
 
-    /// Returns true if the action would now do no more than its approvers saw.
+    /// Returns true if the action's current effects do not exceed what the approvers reviewed.
     ///
-    /// Sources, secrets and privileges may shrink. Identities without any of those may also grow, because workloads come
-    /// and go under every node, and each of them is judged when its own entry is created.
+    /// The sets of sources, secrets and privileges may shrink. The set of identities that have none of these may also
+    /// grow, because workloads are routinely added and removed on every node, and each is checked when its own entry is
+    /// created.
     pub(super) fn is_as_approved(&self, request: &ActionRequest, action: &Body) -> bool {
         // Requests from before format 7 have no diff.
         if request.changes.is_empty() {
@@ -134,8 +137,9 @@ impl State {
         signed.len() == current.len() && current.iter().zip(&signed).all(is_covered)
     }
 
-    /// Voids open requests for a role or a mark as soon as a command opens a new way to their identity. Checking at the
-    /// last approval is too late: the entry can be deleted again, and its SVID would still get the role.
+    /// Voids open requests that grant an identity a role or a privileged flag as soon as a command creates a new way to
+    /// obtain that identity. Checking at the last approval would be too late, because the entry could be deleted by
+    /// then while its SVID would still receive the role.
     pub(crate) fn void_requests_reached_anew(&mut self, context: &mut ApplyContext<'_>) {
         let changed = context.events.iter().filter_map(|event| match event {
             Event::EntryChanged(id) => self.entry(id),
@@ -165,7 +169,7 @@ impl State {
                 && !self.is_as_approved(request, action)
         });
         let affected: Vec<RequestId> = affected.map(|(id, ..)| id).collect();
-        // The events must not name the approval that this command used.
+        // These audit events must not refer to the approval that this command used.
         let approval = context.approval.take();
         for id in affected {
             self.void_request(context, &id);
@@ -173,7 +177,7 @@ impl State {
         context.approval = approval;
     }
 
-    /// Returns the SPIFFE IDs to which an action gives a role or a mark.
+    /// Returns the SPIFFE IDs to which an action grants a role or the `admin` or `downstream` flag.
     fn promoted_ids(&self, action: &Body) -> Vec<SpiffeId> {
         let entries: Vec<_> = match action {
             Body::CreateEntries(body) => body.entries.iter().collect(),

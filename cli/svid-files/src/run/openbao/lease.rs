@@ -1,7 +1,7 @@
 //! Renews a lease until it expires.
 //!
-//! Each attempt waits for two thirds of the remaining time. Once renewals fail or no longer extend the lease, the number
-//! of further requests is therefore logarithmic in its TTL.
+//! Each renewal is attempted after two thirds of the remaining time. If renewals fail or no longer extend the lease,
+//! the number of further requests is therefore logarithmic in the TTL.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns once the lease has expired. `renew` returns the new TTL in seconds, and `what` is for warnings.
+    /// Keeps the lease renewed, and returns once it has expired. `renew` returns the new TTL in seconds, and `what`
+    /// describes the lease in warnings.
     pub async fn keep(&self, what: &str, renew: impl AsyncFn() -> Result<u64, Failure>) {
         let mut ttl = Duration::from_secs(self.lease_duration);
         let (mut granted_at, mut is_capped) = (Instant::now(), false);
@@ -39,7 +40,7 @@ impl Lease {
             sleep((left / 3 * 2).max(PAUSE_MIN)).await;
             match renew().await.map(Duration::from_secs) {
                 Ok(granted) => {
-                    // A shorter TTL is not final: an administrator may have lowered the role's TTL.
+                    // Keep renewing even if the TTL is shorter, since an administrator may have lowered the role's TTL.
                     if granted < ttl && !is_capped {
                         print_note(&format!(
                             "warning: {what} was renewed for only {}, and has probably reached its maximum TTL; \

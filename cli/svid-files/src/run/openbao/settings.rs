@@ -1,6 +1,7 @@
 //! Resolves the server's address, CA file and namespace from flags and variables.
 //!
-//! Variables are read only when a command refers to Vault or OpenBao, so they cannot stop any other command.
+//! Environment variables are read only when a command refers to Vault or OpenBao, so invalid values cannot break other
+//! commands.
 
 use std::path::PathBuf;
 
@@ -62,12 +63,12 @@ impl Product {
         }
     }
 
-    /// Returns the name in `mintmark oidc setup`, which is also the default audience.
+    /// Returns the product name used by `mintmark oidc setup`, which is also the default audience.
     pub(super) fn keyword(self) -> String {
         self.name().to_lowercase()
     }
 
-    /// Returns the prefixes of the product's own variables and of the other product's.
+    /// Returns the environment variable prefixes for this product and for the other product.
     fn variable_prefixes(self) -> [&'static str; 2] {
         match self {
             Self::Vault => ["VAULT", "BAO"],
@@ -84,8 +85,8 @@ impl OpenBaoArgs {
         }
     }
 
-    /// Flags come first, then the product's own variables, then the other product's. The last are ignored if their
-    /// address shows that they are meant for another server.
+    /// Flags take precedence, followed by this product's environment variables. The other product's variables are used
+    /// as a fallback, unless their address points to a different server.
     pub(super) fn resolve(
         &self,
         product: Product,

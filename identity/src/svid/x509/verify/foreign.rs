@@ -1,8 +1,8 @@
 //! Verifies node certificates that are not SVIDs against a list of CAs, regardless of their names. Proof of possession
 //! is in `x509pop`.
 //!
-//! Limits are checked before any cryptography. Every returned issuer was in the verified path, or has the same name and
-//! key as one that was.
+//! Limits are checked before any cryptography. Every returned issuer is either in the verified path or has the same
+//! name and key as an issuer in that path.
 
 use std::cell::RefCell;
 
@@ -23,7 +23,7 @@ use crate::svid::x509::structure::{CERTIFICATE_BYTES_MAX, CertificateError};
 pub struct NonSvidCertificate<'a> {
     /// The leaf of the chain.
     pub certificate: Certificate<'a>,
-    /// The DER certificates of its issuers, from the direct issuer up.
+    /// The DER certificates of the issuers, starting with the direct issuer.
     pub issuers: Vec<Vec<u8>>,
 }
 

@@ -1,8 +1,8 @@
 //! Builds and validates the path from a leaf to an anchor. `verify` selects the anchors and checks the leaf.
 //!
-//! `webpki` builds the candidate paths. This module checks what it omits on exactly those certificates: the
-//! intermediates' key usage, the anchor's validity and path length, and the alternative signatures. If a path fails a
-//! check, the search continues with the next candidate.
+//! `webpki` builds the candidate paths. This module then runs the checks that `webpki` omits on the same certificates:
+//! the intermediates' key usage, the anchor's validity and path length, and the alternative signatures. If a path fails
+//! a check, the search continues with the next candidate.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -48,7 +48,7 @@ pub(super) static NATIVE_SIGNATURE_ALGORITHMS: &[&dyn SignatureVerificationAlgor
     algorithms::ML_DSA_87,
 ];
 
-/// A fully parsed anchor, of which `webpki` uses only the name and the key.
+/// A fully parsed anchor. `webpki` uses only its name and key.
 #[derive(Debug)]
 pub(crate) struct PathAnchor<'a> {
     pub(super) certificate: Certificate<'a>,
@@ -149,8 +149,8 @@ struct PathToAnchor {
 /// certificate.
 const SAME_NAME_MAX: usize = 2;
 
-/// Selects the intermediates that can be part of a path. `webpki` tries every ordering and reparses them each time, so
-/// an attacker's chain with many of the same subject would cost seconds before anything is verified.
+/// Selects the intermediates that can be part of a path. `webpki` tries every ordering and reparses the certificates
+/// each time, so a malicious chain with many identical subjects could take seconds to process before any verification.
 pub(super) fn candidate_intermediates<'a>(
     intermediates: &'a [CertificateDer<'_>],
     anchors: &[PathAnchor<'_>],
@@ -236,7 +236,7 @@ pub(crate) fn verify_chain(
         Some(&check),
     );
     if let Err(error) = result {
-        // An error from the additional checks is more informative than the failure of the continued search.
+        // Prefer the error from the additional checks, which is more informative than the error that ended the search.
         return Err(refusal
             .take()
             .unwrap_or_else(|| from_webpki(error, trust_domain)));
@@ -256,7 +256,8 @@ pub(crate) fn verify_chain(
     })
 }
 
-/// Checks a candidate path whose native signatures, validity, names and constraints `webpki` has verified.
+/// Runs the remaining checks on a candidate path after `webpki` has verified its native signatures, validity, names and
+/// constraints.
 fn check_path(
     path: &webpki::VerifiedPath<'_>,
     anchor: Option<&PathAnchor<'_>>,
