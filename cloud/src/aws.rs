@@ -1,4 +1,4 @@
-//! AWS: credentials, the instance metadata service, and the few calls to STS, EC2 and IAM that attestation needs.
+//! AWS support: credentials, the instance metadata service, and the STS, EC2 and IAM calls needed for attestation.
 
 pub mod caller_proof;
 mod client;
@@ -21,7 +21,7 @@ pub use self::client::{AwsClient, Service};
 pub use self::imds::Imds;
 pub use self::names::{Arn, Region, is_account_id, is_iam_name, is_instance_id};
 
-/// Runs every parser of responses and credential files on arbitrary bytes, for fuzzing.
+/// Runs all response and credential file parsers on arbitrary bytes, for fuzzing.
 pub fn parse_as_any_response(bytes: &[u8]) {
     let _ = ec2::parse_instances(bytes);
     let _ = ec2::parse_profile_roles(bytes);

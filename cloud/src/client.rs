@@ -1,7 +1,7 @@
 //! HTTP requests to cloud APIs and metadata services.
 //!
-//! Every request is limited in time and size. Redirects are not followed, and callers retry on their own schedule
-//! within their rate limits. Metadata services are never reached through a proxy.
+//! Every request has a timeout and a size limit. Redirects are not followed, and callers are responsible for retrying
+//! within their rate limits. Requests to metadata services never go through a proxy.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use mintmark_runtime::http::web::{Retries, WebClient};
 
 use crate::CloudError;
 
-/// An attestation has 15 s in all, and may need credentials first.
+/// An attestation must complete within 15 s, and may need to fetch credentials first.
 const API_TIMEOUT: Duration = Duration::from_secs(8);
 const API_RESPONSE_MAX: usize = 4 * 1024 * 1024;
 /// A metadata service is on the same host, so waiting longer does not help.
@@ -40,7 +40,7 @@ impl Endpoint {
     /// Parses the URL of an API: `https://`, or `http://` on loopback.
     ///
     /// # Errors
-    /// A description of the problem, to follow the name of a configuration key.
+    /// A description of the problem, worded to follow the name of a configuration key.
     pub fn api(text: &str) -> Result<Self, String> {
         let url = Self::metadata(text)?;
         if url.0.is_https() || url.0.host_and_port().is_loopback() {
@@ -51,7 +51,7 @@ impl Endpoint {
         ))
     }
 
-    /// Parses the URL of a metadata service, which usually has no TLS.
+    /// Parses the URL of a metadata service. These services usually do not use TLS.
     ///
     /// # Errors
     /// As for [`Self::api`].
@@ -68,7 +68,7 @@ impl Endpoint {
         text.strip_suffix(default_port).unwrap_or(&text).to_owned()
     }
 
-    /// Returns `path`, which may have a query, under this endpoint's own path.
+    /// Appends `path`, which may include a query string, to this endpoint's base path.
     #[must_use]
     pub fn path(&self, path: &str) -> String {
         self.0.file_path(path.trim_start_matches('/'))
@@ -193,7 +193,7 @@ impl CloudClient {
     }
 }
 
-/// Shortens text from another service for an error message, and replaces control characters.
+/// Truncates text from another service for use in an error message, and replaces control characters.
 #[must_use]
 pub fn excerpt(text: &str) -> String {
     let characters = text.trim().chars().take(400);

@@ -1,6 +1,6 @@
 //! Caches a short-lived credential, and refreshes it on demand.
 //!
-//! Concurrent callers share one fetch. A failure is remembered briefly, so that the rate of requests to the source does
+//! Concurrent callers share a single fetch. Failures are cached briefly, so that the request rate to the source does
 //! not depend on the number of callers.
 
 use std::fmt;
@@ -41,10 +41,10 @@ impl<T> fmt::Debug for CredentialCache<T> {
 }
 
 impl<T: Clone> CredentialCache<T> {
-    /// Returns the cached credential, or awaits `fetch` for a new one and its expiry.
+    /// Returns the cached credential, or awaits `fetch` to obtain a new credential and its expiry.
     ///
     /// # Errors
-    /// The error of `fetch`, unless the previous credential is still valid.
+    /// The error from `fetch`, unless the previous credential is still valid.
     pub async fn get(
         &self,
         clock: &dyn Clock,

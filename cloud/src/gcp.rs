@@ -12,7 +12,7 @@ pub use self::metadata::{METADATA_ENDPOINT, MetadataServer};
 /// The name of the node attestation method.
 pub const METHOD: &str = "gcp_iit";
 
-/// The payload with which Mintmark's agent requests a challenge. SPIRE's agent sends a token instead.
+/// The payload that the Mintmark agent sends to request a challenge. The SPIRE agent sends a token instead.
 pub const CHALLENGE_REQUEST: &[u8] = b"mintmark-challenge-request-v1";
 
 /// Returns the audience of a token that is bound to a challenge and to the agent's key.

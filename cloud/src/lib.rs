@@ -1,6 +1,6 @@
 //! Metadata services, credentials and signed requests for AWS, Google Cloud and Azure.
 //!
-//! Nothing here connects until a caller sends a request, and no error contains a credential.
+//! No connection is opened until a caller sends a request, and errors never contain credentials.
 
 #![allow(
     missing_docs,
@@ -23,13 +23,13 @@ pub use self::client::{CloudClient, Endpoint, excerpt};
 pub use self::credential_cache::CredentialCache;
 pub use self::oauth::JsonApi;
 
-/// A failed call to a cloud. Each text is complete, and names the service.
+/// An error from a cloud API call. Each message is self-contained and includes the name of the service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
     /// The service is unreachable, overloaded, or returned an invalid response. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// No credentials were found, or their source rejected the request for them.
+    /// No credentials were found, or the credential source rejected the request.
     #[error("{0}")]
     Credentials(String),
     /// The service rejected the request.

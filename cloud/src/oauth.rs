@@ -22,7 +22,7 @@ pub(crate) enum TokenSource {
     Azure(azure::Credentials),
 }
 
-/// A client for one API. [`gcp::Credentials`] and [`azure::Credentials`] create it.
+/// A client for one API, created by [`gcp::Credentials`] or [`azure::Credentials`].
 #[derive(Debug)]
 pub struct JsonApi {
     client: CloudClient,
@@ -91,7 +91,7 @@ impl JsonApi {
     }
 }
 
-/// Returns the body of a successful response, or the error that it describes.
+/// Returns the body of a successful response, or the error described by an unsuccessful response.
 pub(crate) fn successful<'a>(
     service: &'static str,
     response: &'a Response<Bytes>,
@@ -105,7 +105,8 @@ pub(crate) fn successful<'a>(
         let mut texts = pointers.iter().filter_map(|at| body.pointer(at)?.as_str());
         texts.next().map(excerpt)
     };
-    // Key Vault, Compute Engine, other Google APIs, other Azure APIs, and OAuth.
+    // The error code locations used by Key Vault, Compute Engine, other Google APIs, other Azure APIs and OAuth,
+    // respectively.
     let code = first(&[
         "/error/innererror/code",
         "/error/errors/0/reason",
@@ -151,7 +152,7 @@ pub(crate) fn read_token(
     now: Timestamp,
 ) -> Result<AccessToken, CloudError> {
     let body: Value = read_json(service, response).map_err(credentials_error)?;
-    // Azure's metadata service writes numbers as strings, and may return a token from its own cache.
+    // Azure's metadata service encodes numbers as strings, and may return a token from its own cache.
     let seconds = |name: &str| {
         let value = body.get(name)?;
         value.as_u64().or_else(|| value.as_str()?.parse().ok())
@@ -179,7 +180,7 @@ pub(crate) async fn request_token(
     read_token(service, &response, client.host().clock.now())
 }
 
-/// Splits a URL that will receive a credential before its last segment.
+/// Splits a URL into an endpoint and its last path segment. Credentials will be sent to this URL.
 pub(crate) fn split_url(url: &str) -> Result<(Endpoint, &str), CloudError> {
     let (base, path) = url.split_at(url.rfind('/').unwrap_or(0));
     let endpoint = Endpoint::api(base).map_err(|problem| {
@@ -194,7 +195,7 @@ pub(crate) fn encode_query(fields: &[(&str, &str)]) -> String {
         .finish()
 }
 
-/// Reports a rejection as a problem with the credentials, and leaves an outage as it is.
+/// Converts a rejection to a credentials error. Errors caused by an outage are returned unchanged.
 pub(crate) fn credentials_error(error: CloudError) -> CloudError {
     match error {
         CloudError::Rejected { .. } => CloudError::Credentials(error.to_string()),

@@ -1,8 +1,8 @@
-//! Reads and verifies the PKCS#7 `SignedData` (RFC 5652) in which AWS and Azure sign instance documents.
+//! Parses and verifies the PKCS#7 `SignedData` (RFC 5652) that AWS and Azure use to sign instance documents.
 //!
-//! Only their subset is supported: attached content, one signer, and RSA PKCS#1 v1.5 with SHA-2. AWS uses BER with
-//! indefinite lengths and signed attributes; Azure uses DER and embeds the signing certificate. The parser does not
-//! recurse. The caller decides which certificate to trust, so the signer identifier is ignored.
+//! Only the subset that these providers use is supported: attached content, one signer, and RSA PKCS#1 v1.5 with SHA-2.
+//! AWS uses BER with indefinite lengths and signed attributes, while Azure uses DER and embeds the signing certificate.
+//! The parser is not recursive. The caller decides which certificate to trust, so the signer identifier is ignored.
 
 use aws_lc_rs::digest;
 use aws_lc_rs::signature::{self, RsaParameters, UnparsedPublicKey};
@@ -12,7 +12,7 @@ use der::{Decode as _, EncodingRules, Header, Reader as _, SliceReader};
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-/// Maximum size of a message in bytes. Real ones have less than 5 KiB.
+/// Maximum message size in bytes. Real messages are smaller than 5 KiB.
 pub const MAX_SIZE: usize = 32 * 1024;
 /// Maximum number of embedded certificates. A caller may try each of them.
 const CERTIFICATES_MAX: usize = 8;
@@ -154,7 +154,7 @@ impl<'a> Signer<'a> {
     fn read(mut fields: Elements<'a>) -> Result<Self, Pkcs7Error> {
         let _version = fields.take(INTEGER)?;
         let _identifier = fields.read()?;
-        // Azure puts the signature algorithm, such as sha256WithRSAEncryption, where the digest algorithm belongs.
+        // Azure specifies a signature algorithm, such as sha256WithRSAEncryption, in the digest algorithm field.
         let (digest, scheme) = match fields.take(SEQUENCE)?.oid()?.to_string().as_str() {
             "2.16.840.1.101.3.4.2.1" | "1.2.840.113549.1.1.11" => {
                 (&digest::SHA256, &signature::RSA_PKCS1_2048_8192_SHA256)
@@ -201,7 +201,7 @@ impl<'a> SignedAttributes<'a> {
                 "the signed attributes do not have exactly one message digest",
             ));
         };
-        // The signature covers the attributes with the tag of a SET in place of their implicit tag.
+        // The signature is computed over the attributes encoded with a SET tag instead of their implicit tag.
         let without_tag = element.encoded.get(1..).unwrap_or_default();
         Ok(Self {
             encoded: [&[SET], without_tag].concat(),
@@ -260,7 +260,7 @@ fn split_element(input: &[u8]) -> Option<(Element<'_>, &[u8])> {
     let start = usize::try_from(reader.position()).ok()?;
     let (encoded, rest) = input.split_at_checked(start.checked_add(length)?)?;
     let mut value = encoded.get(start..)?;
-    // The library includes the end-of-contents marker in an indefinite length.
+    // For indefinite-length elements, the library includes the end-of-contents marker in the content.
     if input.get(1) == Some(&INDEFINITE_LENGTH) {
         value = value.strip_suffix(&[0, 0])?;
     }

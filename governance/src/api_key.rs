@@ -16,7 +16,7 @@ use crate::operator::OperatorId;
 
 /// Maximum lifetime of a secret.
 pub const SECRET_LIFETIME_MAX: Duration = Duration::from_hours(90 * 24);
-/// Maximum number of valid secrets per key: the new one and the one that it replaces.
+/// Maximum number of valid secrets per key. Two allow the old and new secrets to overlap during rotation.
 pub const SECRETS_MAX: usize = 2;
 /// Maximum length of a label in bytes.
 pub const LABEL_BYTES_MAX: usize = 128;
@@ -60,7 +60,7 @@ pub enum ApiKeyError {
     /// The key already has two valid secrets.
     #[error("two secrets of this key are good; the older one ends at {until}")]
     RotationInProgress {
-        /// When the first of them expires, which makes room for another.
+        /// When the first of the two secrets expires, after which a new secret can be added.
         until: Timestamp,
     },
 }

@@ -1,8 +1,8 @@
 //! Signed approvals of critical actions.
 //!
-//! A signature covers the hash of an [`ActionStatement`], which binds it to one request, cluster and epoch and to
-//! everything that the approver was shown. Verification is a pure function, so all servers reach the same result.
-//! `ca-server/state` decides who may approve.
+//! A signature covers the hash of an [`ActionStatement`], which binds the signature to a specific request, cluster and
+//! epoch, and to everything that the approver was shown. Verification is a pure function, so all servers reach the same
+//! result. `ca-server/state` decides who may approve.
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::jose::JwsAlgorithm;
@@ -29,7 +29,7 @@ pub struct ActionStatement<'a> {
     pub cluster_id: &'a [u8],
     /// The cluster's epoch, which changes with every restore.
     pub epoch: u64,
-    /// The approved request. It prevents reuse of the signature for another request.
+    /// The ID of the approved request. Including it prevents the signature from being reused for another request.
     pub request: RequestId,
     /// SPIFFE ID of the requester.
     pub requester: &'a str,

@@ -1,7 +1,7 @@
 //! Grants, which assign roles to operators.
 //!
-//! A [`Grant`] has at least one selector, and a caller must have all of them. Callers are identified only by selectors
-//! from a sign-in or an SVID. `ca-server/state` stores grants and looks them up.
+//! A [`Grant`] has one or more selectors, and a caller must match all of them. Callers are identified only by selectors
+//! derived from a sign-in or an SVID. Grants are stored and looked up in `ca-server/state`.
 
 use std::str::FromStr;
 
@@ -17,7 +17,7 @@ use crate::role::OperatorRole;
 pub const GRANT_SELECTORS_MAX: usize = 16;
 /// Maximum length of the basis in bytes.
 pub const GRANT_BASIS_BYTES_MAX: usize = 256;
-/// The kind of an SVID holder's selector, as in `spiffe:id:spiffe://example.org/ci`.
+/// The selector type for SVID holders, as in `spiffe:id:spiffe://example.org/ci`.
 pub const SPIFFE_SELECTOR_KIND: &str = "spiffe";
 const SPIFFE_VALUE_PREFIX: &str = "id:";
 
@@ -26,7 +26,7 @@ random_id! {
     GrantId, "a grant's id has 32 hexadecimal digits in lower case"
 }
 
-/// An assignment of a role, limited by a scope and optionally in time.
+/// A role assignment with a scope and an optional time limit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The ID of the grant.
@@ -68,7 +68,7 @@ pub enum GrantError {
         /// The rejected selector.
         selector: Selector,
     },
-    /// The role reads or revokes across the whole trust domain, so it cannot have a narrower scope.
+    /// The role allows reading or revoking across the whole trust domain, so it cannot have a narrower scope.
     #[error("role {role} applies everywhere; its scope must be /")]
     RoleRequiresRootScope {
         /// The role that applies everywhere.
@@ -125,7 +125,7 @@ impl Grant {
         }
     }
 
-    /// Returns true if this grant ends no later than `other`, even if every review confirms both.
+    /// Returns true if this grant expires no later than `other`, assuming that both are confirmed at every review.
     #[must_use]
     pub fn ends_no_later_than(&self, other: &Self) -> bool {
         let keeps_limit = |limit: Timestamp| self.until.is_some_and(|own| own <= limit);

@@ -155,7 +155,7 @@ pub struct ExpectedClaims<'a> {
 /// The verified claims of an ID token.
 #[derive(Debug, Clone, PartialEq)]
 pub struct IdToken {
-    /// The provider's identifier for the user, which is never reassigned.
+    /// The provider's identifier for the user. It is never reassigned.
     pub subject: String,
     /// The value that the client bound the token to.
     pub nonce: Option<String>,
@@ -187,7 +187,7 @@ pub enum IdTokenError {
         /// Algorithm that the token names.
         found: String,
     },
-    /// The token has another type, or requires a critical extension.
+    /// The token has the wrong type, or requires a critical extension.
     #[error("token is not an ID token: its header has {found}")]
     WrongTokenType {
         /// The offending header.
@@ -379,8 +379,8 @@ impl IdToken {
         }
     }
 
-    /// Returns true if the provider omitted the claim because of its size and refers to another source for it (OpenID
-    /// Connect Core section 5.6.2).
+    /// Returns true if the provider omitted the claim because of its size and included a reference to another source
+    /// instead (OpenID Connect Core section 5.6.2).
     #[must_use]
     pub fn is_distributed_claim(&self, claim: &str) -> bool {
         let names = self.claims.get("_claim_names").and_then(Value::as_object);
@@ -437,7 +437,7 @@ fn check_parties(payload: &JsonObject, expected: ExpectedClaims<'_>) -> Result<(
     let audience = audiences(payload)?;
     let is_ours = |party: &str| party == expected.client_id;
     let is_for_us = audience.iter().any(|party| is_ours(party));
-    // A token with several audiences must name its authorized party.
+    // A token with several audiences must specify its authorized party.
     let is_by_us = match payload.get("azp") {
         None => audience.len() == 1,
         Some(party) => party.text().is_some_and(is_ours),
@@ -472,7 +472,7 @@ fn audiences(payload: &JsonObject) -> Result<Vec<&str>, IdTokenError> {
     audiences.ok_or(IdTokenError::InvalidClaim { claim: "aud" })
 }
 
-/// Checks the token's dates and returns its issue and expiry times.
+/// Validates the token's timestamps and returns its issue and expiry times.
 fn check_dates(
     payload: &JsonObject,
     now: Timestamp,

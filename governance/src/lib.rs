@@ -2,7 +2,7 @@
 //!
 //! This crate defines operators, roles, grants, API keys, approvals, WebAuthn assertions, ID tokens, token issuers,
 //! OpenID discovery documents and workload secrets. It is separate from `mintmark-identity` so that applications that
-//! only consume SVIDs do not build it. It performs no I/O.
+//! only consume SVIDs do not have to build it. It performs no I/O.
 
 pub mod api_key;
 pub mod approval;

@@ -1,8 +1,8 @@
-//! The OpenID Connect discovery document and key set, which let external services verify JWT-SVIDs like the tokens of
-//! any OpenID provider.
+//! The OpenID Connect discovery document and key set, which allow external services to verify JWT-SVIDs in the same way
+//! as tokens from any other OpenID provider.
 //!
-//! Each key has only the essential members, because some services reject any that they do not expect. Tainted keys are
-//! not listed. Workloads use the SPIFFE bundle (`bundle`) instead, and `ca-server` serves the documents.
+//! Each key includes only the essential members, because some services reject unexpected members. Tainted keys are not
+//! listed. Workloads use the SPIFFE bundle (`bundle`) instead. The documents are served by `ca-server`.
 
 use mintmark_identity::bundle::{Bundle, JwtAuthority};
 use mintmark_identity::entry::is_dns_name;
@@ -64,7 +64,7 @@ pub fn check_issuer(issuer: &str) -> Result<(), IssuerError> {
     Ok(())
 }
 
-/// The plain JWK Set that external services verify tokens with.
+/// The plain JWK Set that external services use to verify tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OpenIdKeySet {
     keys: Vec<OpenIdKey>,
@@ -92,7 +92,7 @@ impl OpenIdKey {
 }
 
 impl From<&Bundle> for OpenIdKeySet {
-    /// Lists the bundle's untainted JWT keys: the active, recently active and prepared ones.
+    /// Lists the bundle's untainted JWT keys, including active, recently active and prepared keys.
     fn from(bundle: &Bundle) -> Self {
         let trusted = bundle.jwt.iter().filter(|authority| !authority.tainted);
         Self {
@@ -128,8 +128,8 @@ impl OpenIdKeySet {
 pub struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
-    /// Empty, because this provider has no sign-in. The specification requires the member, and some clients enforce
-    /// that.
+    /// Empty, because this provider does not support sign-in. The specification requires this member, and some clients
+    /// enforce the requirement.
     authorization_endpoint: &'static str,
     response_types_supported: [&'static str; 1],
     subject_types_supported: [&'static str; 1],
@@ -137,7 +137,7 @@ pub struct DiscoveryDocument {
 }
 
 impl DiscoveryDocument {
-    /// Builds the document for this issuer. The key set's URL is under the issuer's.
+    /// Builds the document for this issuer. The key set URL is derived from the issuer URL.
     #[must_use]
     pub fn new(issuer: &str, keys: &OpenIdKeySet) -> Self {
         Self {

@@ -23,7 +23,7 @@ codes! {
     NOT_SUPPORTED = 2007;
     /// The token is not a valid JWT-SVID for this caller.
     TOKEN_INVALID = 2008;
-    /// The caller is entitled, but its SVID is not issued yet.
+    /// The caller is entitled to an SVID, but it has not been issued yet.
     SVID_NOT_ISSUED = 2009;
     /// The requested secret name is unknown for this caller.
     SECRET_UNKNOWN = 2010;
@@ -57,11 +57,11 @@ codes! {
     CANNOT_LISTEN = 2025;
     /// The data directory belongs to another agent or trust domain, or is in use.
     DATA_DIR_FOREIGN = 2026;
-    /// A file of the agent's own cannot be read or written.
+    /// One of the agent's own files cannot be read or written.
     DISK = 2027;
     /// The sealed cache is damaged and was discarded.
     CACHE_DISCARDED = 2028;
-    /// The agent has no identity and nothing to attest with.
+    /// The agent has neither an identity nor any attestation evidence.
     NOTHING_TO_ATTEST_WITH = 2029;
     /// A server returned an invalid response.
     SERVER_MISBEHAVED = 2030;

@@ -104,7 +104,7 @@ pub struct RawConfig {
     pub trust_domain_key: Option<String>,
     /// Address for `/live`, `/ready` and `/metrics`. Disabled if unset.
     pub probes_address: Option<String>,
-    /// Window over which pushes without a new SVID are spread.
+    /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Option<DurationText>,
     /// Time allowed for running requests at shutdown.
     pub drain_grace: Option<DurationText>,

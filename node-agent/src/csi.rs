@@ -52,7 +52,7 @@ pub struct CsiOptions {
     pub driver: String,
     /// The kubelet's address, which is reported as the node ID.
     pub node: String,
-    /// The kubelet's root directory, which must have the same path for the agent.
+    /// The kubelet's root directory, which must be visible to the agent at the same path.
     pub kubelet_dir: PathBuf,
 }
 
@@ -73,7 +73,7 @@ pub struct CsiDriver {
 }
 
 impl CsiDriver {
-    /// Returns all services for one socket, since the kubelet uses the registration socket for the CSI calls too.
+    /// Returns all services on a single socket, since the kubelet also uses the registration socket for CSI calls.
     #[must_use]
     pub fn routes(self) -> Routes {
         Routes::new(RegistrationServer::new(self.clone()))
@@ -111,7 +111,7 @@ impl Node for CsiDriver {
             let text = "persistent volumes are not supported: declare the volume inline in the pod, under `csi`";
             return Err(grpc_status::malformed(text));
         }
-        // Otherwise the pod could replace its socket with another one, or the directory with a symbolic link.
+        // With a writable volume, the pod could replace its socket, or replace the directory with a symbolic link.
         if !request.readonly {
             let text = "set `readOnly: true` under `csi` in the pod's volume";
             return Err(grpc_status::malformed(text));

@@ -1,6 +1,7 @@
 //! Generates P-256 keys and PKCS#10 requests.
 //!
-//! Each request has its own key. It names the expected identity, although the server takes the identity from the entry.
+//! Each CSR uses its own key. The CSR includes the expected identity, although the server takes the identity from the
+//! entry.
 
 use mintmark_identity::spiffe_id::SpiffeId;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
@@ -35,7 +36,7 @@ impl KeyWithCsr {
         Self::request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, Some(id))
     }
 
-    /// Generates a key and a request that leaves the identity to the server.
+    /// Generates a key and a CSR without an identity, leaving the server to assign it.
     ///
     /// # Errors
     /// Fails on a cryptographic library error.

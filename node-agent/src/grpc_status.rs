@@ -1,6 +1,7 @@
 //! Builds and classifies gRPC statuses. Each carries a stable code, in the message and as a `google.rpc.ErrorInfo`.
 //!
-//! Where SPIRE's clients match on the message, SPIRE's wording comes first. Internal details are never exposed.
+//! For errors whose message SPIRE clients match on, the message starts with SPIRE's wording. Internal details are never
+//! exposed.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
 /// The code of a request that a server shed.
 const OVERLOADED_CODE: &str = "MM-1311";
-/// Longest retry hint that is honoured, so that a faulty server cannot keep an agent away.
+/// Upper limit on retry hints, so that a faulty server cannot delay an agent indefinitely.
 const RETRY_HINT_MAX: Duration = Duration::from_secs(30);
 /// Domain of our error details.
 const ERROR_DOMAIN: &str = "mintmark";
@@ -53,8 +54,8 @@ fn with_error_infos(grpc: Code, message: String, reasons: &[(&str, String)]) -> 
     Status::with_details(grpc, message, details.encode_to_vec().into())
 }
 
-/// Returns true if the server rejected this agent's SVID. The agent can get another by proving that it is the same
-/// agent.
+/// Returns true if the server rejected this agent's SVID. The agent can obtain a new SVID by proving its identity
+/// again.
 #[must_use]
 pub fn is_svid_rejected(status: &Status) -> bool {
     matches!(
@@ -63,7 +64,8 @@ pub fn is_svid_rejected(status: &Status) -> bool {
     )
 }
 
-/// Returns true if the server could not verify the agent's SVID, for example because it knows different authorities.
+/// Returns true if the server could not verify the agent's SVID, for example because it trusts a different set of
+/// authorities.
 #[must_use]
 pub fn is_svid_unverifiable(status: &Status) -> bool {
     mintmark_error_code(status).as_deref() == Some(SVID_UNVERIFIABLE_CODE)
@@ -93,8 +95,8 @@ pub fn retry_after(status: &Status) -> Option<Duration> {
     Some(Duration::try_from(delay).ok()?.min(RETRY_HINT_MAX))
 }
 
-/// The retry hint of a request that an overloaded server shed. Unlike the hint of a rate limit, it has jitter and grows
-/// with the server's backlog, so it replaces the caller's own backoff.
+/// Returns the retry hint for a request that was shed by an overloaded server. Unlike rate limit hints, it includes
+/// jitter and grows with the server's backlog, so it replaces the caller's own backoff.
 #[must_use]
 pub fn overload_delay(status: &Status) -> Option<Duration> {
     retry_after(status).filter(|_| mintmark_error_code(status).as_deref() == Some(OVERLOADED_CODE))
@@ -116,8 +118,8 @@ pub fn agent_denial(status: &Status) -> Option<AgentDenial> {
     }
 }
 
-/// The caller has no identity, or not the requested one. Both cases share one response, which reveals nothing about
-/// other workloads (WLA-32). SPIRE's phrase comes first because clients match on it.
+/// The caller has no identity or lacks the requested identity. The response is the same in both cases, so it reveals
+/// nothing about other workloads (WLA-32). It starts with SPIRE's wording because clients match on it.
 #[must_use]
 pub fn no_identity() -> Status {
     let message = format!(
@@ -158,7 +160,8 @@ pub fn workload_not_found(text: &str) -> Status {
     about_workload(Code::NotFound, code, "WORKLOAD_NOT_FOUND", &text)
 }
 
-/// A workload has no identity that the broker may fetch. The response does not reveal whether it has others.
+/// The workload has no identity that the broker may fetch. The response does not reveal whether the workload has other
+/// identities.
 #[must_use]
 pub fn workload_not_entitled() -> Status {
     let text =
@@ -182,7 +185,7 @@ pub fn too_many_broker_requests(broker: &str, wait: Duration) -> Status {
     status_with_code(Code::ResourceExhausted, code, &text)
 }
 
-/// The person has not delegated to the caller, or does not exist.
+/// The person does not exist or has not granted a delegation to the caller.
 #[must_use]
 pub fn delegation_not_granted(person: &SpiffeId, programs: &[&str]) -> Status {
     let programs = programs.join(" or ");

@@ -31,7 +31,8 @@ use crate::{
     trust::has_valid_anchor,
 };
 
-/// The longest time between two checks. Nothing signals a step of the wall clock, which can expire SVIDs.
+/// Maximum interval between checks. Polling is needed because a wall clock jump can expire SVIDs without any
+/// notification.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
@@ -65,7 +66,7 @@ impl HealthMonitor {
             server_refusal: context.server_refusal.clone(),
             needs_svids,
             readiness: readiness.clone(),
-            // If cached entries have no SVIDs, those expired while the agent was stopped.
+            // If cached entries have no SVIDs, the SVIDs must have expired while the agent was stopped.
             lacks_svids: true,
             last_expiry: None,
             causes: BTreeMap::new(),
@@ -111,8 +112,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Whether all workload SVIDs have expired. Waiting for the first ones does not count. Expired SVIDs
-    /// are dropped at once, so this relies on what the previous check saw.
+    /// Whether all workload SVIDs have expired, as opposed to not having been issued yet. Expired SVIDs are dropped
+    /// immediately, so this relies on the result of the previous check.
     fn is_svid_outage(&mut self, state: &AgentState, now: Timestamp) -> bool {
         let previous = std::mem::replace(&mut self.last_expiry, state.svids.last_expiry());
         let have_expired = match self.last_expiry {

@@ -80,7 +80,7 @@ impl IssueError {
         }
     }
 
-    /// Converts a server's status, adding the request ID under which the server logged it.
+    /// Converts a server's status, adding the request ID that appears in the server's log.
     #[must_use]
     pub fn from_status(status: &tonic::Status, request: RequestId) -> Self {
         if mintmark_runtime::grpc::status::is_server_without_certificate(status) {
@@ -137,7 +137,7 @@ impl IssueError {
                 | Code::Cancelled
                 | Code::Internal
                 | Code::Unknown
-                // An SVID that fails verification may pass with the next bundle.
+                // An SVID that fails verification may verify successfully after the next bundle update.
                 | Code::DataLoss
         )
     }

@@ -1,7 +1,8 @@
 //! The node agent: attests its node, caches and renews the SVIDs of local workloads, and serves them through the
 //! Workload API and SDS on a local socket.
 //!
-//! A workload receives only what its matching entries allow, and continues to be served while servers are unavailable.
+//! Workloads only receive what their matching entries allow, and continue to be served while the servers are
+//! unavailable.
 
 #![allow(
     missing_docs,
@@ -41,7 +42,7 @@ pub mod workload;
 pub mod workload_api;
 pub mod workload_secrets;
 
-/// Parsers of server input, exported only for the fuzzer and its seeds.
+/// Parsers for data received from servers, exported only for fuzzing and seed generation.
 #[doc(hidden)]
 pub mod fuzzing {
     pub use crate::sync::convert::{ConvertError, parse_update};

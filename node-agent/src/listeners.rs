@@ -1,6 +1,6 @@
 //! Binds and serves the agent's public, admin, broker and kubelet sockets, and the probe address.
 //!
-//! All are bound before any is served, so startup either succeeds or fails as a whole.
+//! All listeners are bound before any of them starts serving, so startup either succeeds or fails as a whole.
 
 use std::{io, sync::Arc};
 
@@ -50,7 +50,7 @@ const PUBLIC_SERVICES: [&str; 3] = [WORKLOAD_API, SDS, WORKLOAD_SECRETS];
 const ADMIN_SERVICES: [&str; 1] = [AGENT_ADMIN];
 const BROKER_SERVICES: [&str; 1] = [BROKER_API];
 
-/// Access is controlled by the directory, which an operator can assign to the brokers' group.
+/// Access is controlled by the directory's permissions. An operator can assign the directory to the brokers' group.
 const BROKER_MODE: SocketPermissions = SocketPermissions {
     socket: 0o666,
     directory: 0o700,
@@ -246,7 +246,7 @@ fn spawn_grpc(
 
 /// Average request memory allowed per stream. Most requests are empty, but Envoy's node metadata takes tens of KiB.
 const STREAM_BYTES: usize = 32 * 1024;
-/// Request bytes in flight per connection: enough for all of its streams and one maximum-size message.
+/// Maximum in-flight request bytes per connection. This is enough for all of its streams plus one maximum-size message.
 const CONNECTION_BYTES: usize = 8 * 1024 * 1024;
 /// Clients are local, so a small flow-control window suffices.
 const WINDOW: u32 = 64 * 1024;
@@ -338,7 +338,7 @@ fn broker_server(
     Ok((server.with_limits(limits).with_tls(tls), health))
 }
 
-/// Adds health and reflection. An agent without reflection still serves.
+/// Adds the health and reflection services. The agent keeps serving even if reflection is unavailable.
 fn described(
     routes: Routes,
     sets: &[&'static [u8]],

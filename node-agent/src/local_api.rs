@@ -1,7 +1,7 @@
-//! The common base of the local APIs: attests callers, resolves their identities, and streams changes.
+//! Shared implementation of the local APIs, which attests callers, resolves their identities and streams changes.
 //!
-//! The caller is attested and authorized again before every push. The first message is sent immediately, and later ones
-//! only if they differ.
+//! The caller is re-attested and reauthorized before every push. The first message is sent immediately, and subsequent
+//! messages only when their content changes.
 
 use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
 
@@ -32,10 +32,11 @@ pub use self::stream_limiter::{StreamLimiter, StreamSlot};
 pub mod represented_workload;
 mod stream_limiter;
 
-/// How long a first message waits for SVIDs that are still being issued, when others are there.
+/// How long to delay the first message for SVIDs that are still being issued, if some SVIDs are already available.
 const PENDING_GRACE: Duration = Duration::from_secs(2);
-/// How long it waits for the first identity, unless issuance has failed. Clients use the first SVID by
-/// default, so a message without it gives them another identity. A caller without any SVID waits this long for an error.
+/// How long to delay the first message for the default identity, unless issuance has failed. Clients use the first SVID
+/// by default, so omitting it would give them the wrong identity. A caller with no SVIDs at all receives an error after
+/// this timeout.
 const DEFAULT_IDENTITY_GRACE: Duration = Duration::from_secs(10);
 
 /// How long a workload attestation remains valid for serving a response.
@@ -59,7 +60,7 @@ pub struct LocalApiState {
     pub workload_attestors: WorkloadAttestors,
     /// Per-user limit on open streams.
     pub streams: StreamLimiter,
-    /// Window over which pushes without a new SVID are spread.
+    /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Duration,
     pub drain: DrainWatch,
     pub metrics: Arc<Metrics>,
@@ -97,7 +98,7 @@ impl AttestedCaller {
         }
     }
 
-    /// Returns the status for a caller that has no identity, or not the requested one.
+    /// Returns the status for a caller that has no identity or lacks the requested identity.
     #[must_use]
     pub fn no_identity(&self) -> Status {
         match &self.represents {
@@ -190,10 +191,10 @@ impl LocalApiState {
         }
     }
 
-    /// Returns the caller's current identities, of which there is at least one.
+    /// Returns the caller's current identities. The result is never empty.
     ///
     /// # Errors
-    /// Returns `PermissionDenied` if it has none (WLE-21), or `Unavailable` before the first update.
+    /// Returns `PermissionDenied` if the caller has no identities (WLE-21), or `Unavailable` before the first update.
     pub fn identities_for(
         &self,
         state: &AgentState,
@@ -246,8 +247,8 @@ impl LocalApiState {
         }
     }
 
-    /// Streams messages to one caller. `renderer` runs on every change that affects the caller, and its message is sent
-    /// if it differs from the last.
+    /// Streams messages to one caller. `renderer` runs on every change that affects the caller, and the result is sent
+    /// if it differs from the previous message.
     pub fn stream_messages<R: MessageRenderer>(
         &self,
         caller: AttestedCaller,
@@ -364,7 +365,8 @@ impl<R: MessageRenderer> StateFollower<R> {
         Ok(RenderOutcome::Message(message, serials(&identities)))
     }
 
-    /// Ends the stream with the cause if issuance has failed for longer than an election or a restart takes.
+    /// Closes the stream with the underlying error if issuance has been failing for longer than an election or restart
+    /// would take.
     fn wait_for_first_svid(
         &self,
         identities: &[WorkloadIdentity],
@@ -380,7 +382,7 @@ impl<R: MessageRenderer> StateFollower<R> {
         }
     }
 
-    /// When to check again, if the first message should wait for SVIDs that are being issued.
+    /// Returns the time of the next check if the first message should be delayed for pending SVIDs.
     fn first_message_delay(&self, identities: &[WorkloadIdentity]) -> Option<tokio::time::Instant> {
         if self.last.is_some() || identities.iter().all(|one| one.svid.is_some()) {
             return None;
@@ -402,8 +404,8 @@ impl<R: MessageRenderer> StateFollower<R> {
         (now < deadline).then(|| deadline.min(now + PENDING_GRACE))
     }
 
-    /// Attests the process again before a push, since it may have exited or executed another program. Pushes without a
-    /// new SVID are delayed by the splay. Returns true if the rendered message is still current.
+    /// Re-attests the process before a push, since it may have exited or executed another program. Pushes that contain
+    /// no new SVID are delayed by the splay. Returns true if the rendered message is still current.
     async fn may_push(&mut self, same_svids: bool) -> Result<bool, Status> {
         if same_svids && !self.splay.is_zero() {
             tokio::time::sleep(self.splay).await;

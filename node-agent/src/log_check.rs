@@ -1,8 +1,8 @@
 //! Spot-checks that this agent's SVIDs are in the audit log, to detect a server that signs without logging.
 //!
 //! - Inclusion is proven against a checkpoint signed by the log's key, which the trust-domain key authenticates.
-//! - An SVID counts as missing only if its server reports no position in the current log, or if no server proves
-//!   inclusion and at least one reports it absent.
+//! - An SVID is considered missing only if the issuing server reports no position in the current log, or if no server
+//!   provides an inclusion proof and at least one reports the SVID as absent.
 //! - Checks run in the background and never delay or withhold an SVID.
 //!
 //! SVIDs obtained by attestation are not checked. SPIRE's response has no field for a log position, and other servers
@@ -35,7 +35,7 @@ use crate::{
     server_client::ServerClient,
 };
 
-/// One SVID in this many is checked, plus the first of each kind.
+/// Sampling rate: one in this many SVIDs is checked, as well as the first SVID of each kind.
 const SAMPLE_ONE_IN: u64 = 16;
 /// The epoch of a cluster that was never restored.
 const FIRST_EPOCH: u64 = 1;
@@ -124,8 +124,8 @@ impl AuditLogCheckQueue {
 
     /// Validates the reported log position of every SVID, and queues a sample for a full check if the queue is empty.
     ///
-    /// Servers of every release report the position. Nothing is issued during an epoch change, so an honest server
-    /// never reports an older epoch than the agent has seen.
+    /// All server releases report the position. No SVIDs are issued during an epoch change, so an honest server never
+    /// reports an epoch older than the latest one the agent has seen.
     fn note_svid(&self, begun: &AtomicBool, hash: [u8; 32], leaf: Option<LeafPosition>) {
         let Some(leaf) = leaf.filter(|leaf| leaf.epoch >= FIRST_EPOCH) else {
             return self.report(None, "the server did not report its position in the log");
@@ -163,7 +163,7 @@ impl AuditLogCheckQueue {
 enum CheckResult {
     /// Inclusion was proven.
     Proved,
-    /// The log has a different leaf at that position, or none.
+    /// The log has no leaf at that position, or has a different leaf.
     Missing(String),
     /// The server's log is too short or from an earlier epoch. It may be lagging.
     Beyond(String),
@@ -226,7 +226,7 @@ impl AuditLogChecker {
             CheckResult::Proved => {
                 self.audit_log_checks.metrics.svids_found_in_audit_log.inc();
             }
-            // A log that is still too short after several minutes never contained the SVID.
+            // If the log is still too short after several minutes, the SVID was never logged.
             CheckResult::Missing(problem) | CheckResult::Beyond(problem) => {
                 self.audit_log_checks.report(Some(expected.leaf), &problem);
             }
@@ -251,8 +251,8 @@ impl AuditLogChecker {
         said
     }
 
-    /// Refetches the log's key and queries again. If the cluster was restored twice from one backup, the same epoch has
-    /// a different log.
+    /// Refetches the log's key and repeats the query. If the cluster was restored twice from the same backup, the epoch
+    /// is the same but the log differs.
     async fn ask_anew(&self, expected: &ExpectedLeaf) -> CheckResult {
         let before = self.log_key.lock().await.take();
         for server in self.servers.addresses_in_order().iter().rev() {

@@ -1,4 +1,4 @@
-//! All of the agent's metrics and their names. No label has a value that a workload could choose.
+//! Defines all of the agent's metrics and their names. Labels never contain workload-controlled values.
 
 use mintmark_runtime::metrics::svids::SvidMetrics;
 use prometheus_client::{

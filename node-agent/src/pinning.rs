@@ -1,7 +1,7 @@
-//! Pins the trust-domain key, and fetches signed statements when the agent has no bundle that verifies servers.
+//! Pins the trust-domain key, and fetches signed statements when the agent has no bundle that can verify the servers.
 //!
-//! The pin is configured, or learned over a verified connection. A configured pin is never replaced by a learned one,
-//! and the statement position never moves backward.
+//! The pin is either configured or learned over a verified connection. A configured pin is never replaced by a learned
+//! pin, and the statement position never moves backward.
 
 use std::{
     io,
@@ -36,23 +36,23 @@ use crate::{
 
 mod saved_statement;
 
-/// The bundle is refetched after every multiple of this many consecutive failures.
+/// Number of consecutive failures between attempts to refetch the bundle.
 const RECHECK_AFTER_FAILURES: u32 = 5;
 /// The bundle is also refetched after a delay this long, since authorities may have rotated and the request is cheap.
 const RECHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 
-/// Shortest delay before a shed request is retried, whatever the hint is.
+/// Minimum delay before retrying a shed request, regardless of the retry hint.
 const SHED_RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
-/// Time allowed for a server that denies the agent to prove that it is up to date. A denial is delayed no longer than
-/// this.
+/// How long a server that denies the agent has to prove that it is up to date. This is also the maximum delay before a
+/// denial takes effect.
 const FRESHNESS_PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Decides when to refetch a bundle that has not expired.
 ///
-/// An agent that was offline during a rotation or revocation has a bundle that verifies no server, so the first
-/// unverifiable server triggers a fetch. If that yields nothing new, the server is not part of the trust domain, and
-/// the agent refetches only after every fifth failure and after long delays.
+/// An agent that was offline during a rotation or revocation cannot verify any server with its bundle, so the first
+/// verification failure triggers a fetch. If the fetch returns nothing new, the server is not part of the trust domain,
+/// and the agent only refetches after every fifth failure and after long delays.
 #[derive(Debug, Default)]
 pub struct BundleRecheck {
     is_due: bool,
@@ -149,8 +149,8 @@ impl PinnedTrustDomainKey {
         self.configured_pin.or_else(learned)
     }
 
-    /// Fetches a new bundle from any server whose statement verifies and is not older than `min_epoch_and_sequence`. A
-    /// partitioned server may have nothing new, so the next one is tried.
+    /// Fetches a new bundle from any server whose statement is valid and not older than `min_epoch_and_sequence`. If a
+    /// server has nothing new, it may be partitioned, so the next server is tried.
     ///
     /// # Errors
     /// Fails if there is no pin, no server responds, or no statement is both valid and new.
@@ -202,7 +202,8 @@ impl PinnedTrustDomainKey {
             servers.for_enrolment()
         };
         if let Err(error) = servers.call_any(ask, judge).await {
-            // An unreachable server must not mask that the others use a different key, which needs an operator.
+            // An error from an unreachable server must not hide the fact that other servers use a different key, which
+            // requires operator action.
             let other = by_other_key.into_inner();
             return Err(other
                 .unwrap_or_else(PoisonError::into_inner)
@@ -213,9 +214,9 @@ impl PinnedTrustDomainKey {
         Ok(())
     }
 
-    /// Requests a statement from a server that is not verified. A shed request is retried on the same connection, which
-    /// spares the server a handshake. The caller bounds the time, and meanwhile tries other servers, so an impostor
-    /// gains nothing by claiming overload.
+    /// Requests a statement from an unverified server. A shed request is retried on the same connection, which saves
+    /// the server a handshake. The caller applies a timeout and tries other servers in parallel, so an impostor gains
+    /// nothing by claiming to be overloaded.
     async fn unverified_statement(
         &self,
         address: Address,
@@ -238,7 +239,7 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Opens an unauthenticated channel, from which only a signed statement may be accepted.
+    /// Opens an unauthenticated channel. Only signed statements may be accepted over it.
     fn unverified(&self, address: Address) -> Channel {
         let tls = Some(Arc::clone(&self.unverified_tls.0));
         let target = DialTarget::Tcp { address, tls };
@@ -246,7 +247,7 @@ impl PinnedTrustDomainKey {
         create_channel(network, target, ChannelOptions::default())
     }
 
-    /// Returns the statement from which restored servers can recover lost authorities.
+    /// Returns the saved statement, which restored servers can use to recover lost authorities.
     #[must_use]
     pub fn saved_statement(&self) -> Option<GetStatementResponse> {
         self.kept.to_response()
@@ -263,8 +264,8 @@ impl PinnedTrustDomainKey {
         self.configured_pin
     }
 
-    /// Returns true if no pin is configured, and the learned one is missing or differs from `announced_pin`. That is
-    /// empty if servers announce none.
+    /// Returns true if no pin is configured and the learned pin is missing or differs from `announced_pin`.
+    /// `announced_pin` is empty if the servers do not announce a pin.
     #[must_use]
     pub fn should_learn_pin(&self, announced_pin: &[u8]) -> bool {
         let is_outdated =
@@ -278,8 +279,8 @@ impl PinnedTrustDomainKey {
         !announced_pin.is_empty() && self.configured_pin.is_some_and(|pin| pin != announced_pin)
     }
 
-    /// Learns the pin over a verified connection, so that the agent can recover without an operator from an outage that
-    /// outlasts its bundle.
+    /// Learns the pin over a verified connection, so that the agent can recover automatically if its bundle expires
+    /// during an outage.
     pub async fn learn_pin(&self, verified_channel: Channel, min_epoch_and_sequence: (u64, u64)) {
         match self
             .statement(verified_channel, None, min_epoch_and_sequence)
@@ -296,11 +297,11 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Detects that the trust domain was recreated and an operator installed its new bundle. If so, discards what was
-    /// learned from the previous cluster, whose authorities are `current_trust`, and returns true.
+    /// Detects whether the trust domain was recreated and an operator has installed its new bundle. If so, discards all
+    /// data learned from the previous cluster, whose authorities are `current_trust`, and returns true.
     ///
-    /// A lagging server of the same cluster shares at least the authority that signed its own SVID, which verified the
-    /// connection.
+    /// A lagging server in the same cluster has at least one authority in common with the agent, namely the authority
+    /// that signed the SVID used to verify the connection.
     pub async fn reset_if_cluster_replaced(
         &self,
         servers: &ServerClient,
@@ -340,8 +341,8 @@ impl PinnedTrustDomainKey {
         matches!(answer, Ok(Err(StatementError::Outdated)))
     }
 
-    /// Fetches a server's epoch and audit log key, signed by the trust-domain key. The epoch may be older than the one
-    /// that the agent last received, which was not signed.
+    /// Fetches a server's epoch and audit log key, signed by the trust-domain key. The epoch may be older than the
+    /// unsigned epoch that the agent last received.
     ///
     /// # Errors
     /// Fails if the server returns no valid statement.

@@ -1,6 +1,6 @@
 //! Implements [`SvidIssuer`] with calls to the servers.
 //!
-//! A token is returned only if it verifies and matches the request. `rotation` verifies X.509-SVIDs.
+//! A token is returned only if it is valid and matches the request. X.509-SVIDs are verified in `rotation`.
 
 use std::time::Duration;
 
@@ -90,7 +90,8 @@ impl RemoteIssuer {
         audience: &Audience,
         person: Option<&SpiffeId>,
     ) -> Result<IssuedToken, IssueError> {
-        // A workload is waiting, and may be served a cached token instead.
+        // Fail fast instead of waiting, because a workload is blocked on this call and may be served a cached token
+        // instead.
         self.retry_hints.check(Urgency::Normal)?;
         let request = IssueJwtRequest {
             entry_id: entry.entry.id.to_string(),
@@ -136,7 +137,8 @@ impl RemoteIssuer {
         Ok(response.await?.into_inner())
     }
 
-    /// How long all of the SVIDs that a batch replaces stay valid. Zero if a workload has none yet.
+    /// Returns the shortest remaining validity among the SVIDs that a batch replaces, or zero if any workload has no
+    /// SVID yet.
     fn least_remaining(&self, items: &[X509Request]) -> Duration {
         let (state, now) = (self.cache.current(), self.host.clock.now());
         let remaining = |item: &X509Request| {
@@ -146,7 +148,7 @@ impl RemoteIssuer {
         items.iter().map(remaining).min().unwrap_or_default()
     }
 
-    /// The urgency of a batch is that of its most urgent item.
+    /// Returns the highest urgency of any item in the batch.
     fn urgency(&self, items: &[X509Request]) -> Urgency {
         let (state, now) = (self.cache.current(), self.host.clock.now());
         let of_item = |item: &X509Request| {

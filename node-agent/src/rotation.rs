@@ -47,7 +47,8 @@ const BATCHES_MAX: usize = 4;
 /// Additional batches for missing and expiring SVIDs, which must not wait behind routine renewals that
 /// an overloaded server has deferred.
 const URGENT_BATCHES_MAX: usize = 2;
-/// Timers run on the monotonic clock, so a step of the wall clock or a suspend is noticed only this often.
+/// Replanning interval. Timers use the monotonic clock, so wall clock jumps and suspends are only detected at this
+/// interval.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The task that issues and renews workload SVIDs.
@@ -67,7 +68,7 @@ pub struct SvidRotation {
     pub needs_svids: watch::Sender<bool>,
 }
 
-/// When the JWT-SVID cache was last purged, and against which bundles, taints, issuer and denial.
+/// The time of the last JWT-SVID cache purge, and the bundles, taints, issuer and denial in effect at that time.
 struct TokenPurge {
     at: Instant,
     trust: TokenTrust,
@@ -105,7 +106,7 @@ impl SvidRotation {
             self.follow_bundle(&state, &mut own_bundle, &mut planner)
                 .await;
             drop(state);
-            // The rest is planned as soon as a batch returns.
+            // The remaining entries are scheduled as soon as a batch completes.
             let room = BATCHES_MAX.saturating_sub(batches.len());
             let reserve = (BATCHES_MAX + URGENT_BATCHES_MAX).saturating_sub(batches.len() + room);
             let plan = self.plan(&mut planner, batch_size.saturating_mul(room + reserve));
@@ -134,7 +135,7 @@ impl SvidRotation {
         }
     }
 
-    /// Keeps the first `room` requests, and of the others only the urgent ones.
+    /// Keeps the first `room` requests, plus any remaining requests that are urgent.
     fn admit(&self, mut due: Vec<EntryId>, room: usize) -> Vec<EntryId> {
         let (state, now) = (self.cache.current(), self.host.clock.now());
         let is_expiring = |validity: Validity| validity.remaining(now) <= validity.lifetime() / 4;
@@ -172,7 +173,7 @@ impl SvidRotation {
         tokio::time::sleep(wait).await;
     }
 
-    /// Carries out the part of a plan that needs no server.
+    /// Executes the steps of a plan that do not require a server.
     fn tidy(&self, plan: &RotationPlan) {
         let now = self.host.clock.now();
         let drops: Vec<&EntryId> = plan
@@ -211,8 +212,8 @@ impl SvidRotation {
         });
     }
 
-    /// Removes invalid JWT-SVIDs at once if the trust domain withdrew them. Those that expired, or
-    /// whose entry changed, are never served anyway, so they can wait.
+    /// Removes JWT-SVIDs immediately if the trust domain has withdrawn them. Tokens that have expired or whose entry
+    /// has changed are never served anyway, so their removal can be deferred.
     fn purge_tokens(&self, last_purge: &mut Option<TokenPurge>) {
         let state = self.cache.current();
         let purge = TokenPurge {
@@ -244,8 +245,8 @@ impl SvidRotation {
             .set(next.map_or(0, Timestamp::unix_secs));
     }
 
-    /// Reacts to a bundle change. Drops SVIDs whose authority was removed, since no peer accepts them, and retries
-    /// those that a new authority may now verify.
+    /// Handles a bundle change. Drops SVIDs whose authority was removed, since peers would reject them, and retries
+    /// SVIDs that may now verify against a new authority.
     async fn follow_bundle(
         &self,
         state: &Arc<AgentState>,
@@ -332,7 +333,7 @@ impl SvidRotation {
         self.cache.with_progress(|progress| {
             progress
                 .in_flight
-                // Mark them before the call, or the next plan would request them again.
+                // Mark the entries as in flight before the call, or the next plan would request them again.
                 .extend(made.iter().map(|(held, _)| held.entry.id.clone()));
         });
         let items: Vec<X509Request> = made.iter().map(|(held, key)| item(held, key)).collect();
@@ -368,8 +369,8 @@ impl SvidRotation {
             Err(error) if error.code == tonic::Code::ResourceExhausted
         );
         match batch.answer {
-            // A failed call says nothing about individual entries. The agent's own SVID may have expired, for example,
-            // so treat the failure as transient.
+            // A failure of the whole call is not specific to any entry. For example, the agent's own SVID may have
+            // expired. Treat it as transient.
             Err(error) => failed.extend(batch.asked.iter().map(|asked| FailedSvid {
                 passing: true,
                 ..FailedSvid::of(asked, error.clone())
@@ -382,7 +383,7 @@ impl SvidRotation {
                 failed.extend(batch.asked.iter().map(of));
             }
             Ok(answers) => {
-                // The check consumes the requests. If it is aborted, they are retried after a delay.
+                // Verification consumes the requests. If it is aborted, they are retried after a delay.
                 let error = IssueError::invalid_answer("cannot verify the response");
                 let of = |asked| FailedSvid::of(asked, error.clone());
                 let unchecked: Vec<FailedSvid> = batch.asked.iter().map(of).collect();
@@ -414,7 +415,8 @@ impl SvidRotation {
         }
         self.publish(accepted, &bundles, now);
         self.note_failures(failed, now);
-        // Small batches let an overloaded server complete at least some. Each success doubles the size again.
+        // Smaller batches allow an overloaded server to make some progress. The batch size doubles again after each
+        // success.
         if overloaded {
             (size / 2).max(BATCH_MIN)
         } else {
@@ -456,7 +458,7 @@ impl SvidRotation {
             .x509_svids_issued
             .inc_by(u64::try_from(svids.len()).unwrap_or(u64::MAX));
         self.cache.update(|state| {
-            // The bundle may have lost the authority since. Dropped SVIDs are requested again.
+            // The authority may have been removed from the bundle in the meantime. Dropped SVIDs are requested again.
             let same = Arc::ptr_eq(&state.bundles, bundles);
             for (arrival_number, svid) in svids {
                 let (entry_id, serial) = (svid.entry_id.clone(), svid.serial.clone());

@@ -1,6 +1,6 @@
 //! Client for all servers of the cluster, with failover.
 //!
-//! - A call goes first to the server that responded last, and follows the rules of `hedged_call`.
+//! - Calls are sent first to the server that responded most recently, and follow the rules in `hedged_call`.
 //! - A denial takes effect if most servers agree, or if no other server serves the agent.
 //! - Connections are re-established when the agent's SVID changes.
 //! - Calls and the update stream use the same server.
@@ -42,14 +42,14 @@ mod order;
 mod placement;
 mod ranking;
 
-/// The largest response: the first update of an agent with 100,000 entries of up to 2.5 KiB each.
+/// Maximum response size, large enough for the initial update of an agent with 100,000 entries of up to 2.5 KiB each.
 pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// How long a connection may be silent before the agent sends a ping.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(12);
-/// How long the server may take to answer a ping. Giving up on a server that is merely slow would
-/// add a handshake to its load. A pending call does not wait for this: it is hedged.
+/// Timeout for a ping response. Disconnecting from a server that is merely slow would add a handshake to its load.
+/// Pending calls are hedged, so they do not wait for this timeout.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// With this much validity left, an SVID survives many slow attempts to renew it.
+/// Minimum remaining validity at which an SVID can tolerate many slow renewal attempts.
 const PATIENT_RENEWAL_REMAINING_MIN: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
@@ -140,7 +140,7 @@ impl ServerClient {
         look(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Changes the order, and counts a failover if the preferred server changed.
+    /// Reorders the servers, and records a failover if the preferred server changed.
     fn reorder(&self, change: impl FnOnce(&mut ServerOrder)) {
         let turned = self.with(|known| {
             let before = known.order.all().first().cloned();
@@ -219,7 +219,7 @@ impl ServerClient {
         self.connection(address).channel
     }
 
-    /// Records the connection of the update stream, or that there is none. That connection stays open.
+    /// Sets or clears the connection used by the update stream. This connection is kept open.
     pub fn set_stream(&self, connection: Option<&Connection>) {
         self.with(|known| {
             known.stream_server = connection.map(|connection| connection.address.clone());
@@ -232,7 +232,7 @@ impl ServerClient {
         self.connections_changed.wake();
     }
 
-    /// Waits until the update stream should move, and returns the new server. Cancel safe.
+    /// Waits until the update stream should switch servers, and returns the new server. Cancel safe.
     pub async fn next_move(&self) -> Address {
         loop {
             self.move_requested.wait().await;
@@ -253,8 +253,9 @@ impl ServerClient {
 
     /// Returns a handle whose calls wait much longer for an unresponsive server before they try another.
     ///
-    /// During a mass enrolment, a server that has queued the connection is indistinguishable from a frozen one. Each
-    /// hedge would add a handshake to the load, until none completes in time. An agent without an SVID can wait.
+    /// During a mass enrolment, a server that has queued the connection is indistinguishable from a hung server. Each
+    /// hedged request would add a handshake to the load, until no handshake completes in time. An agent that has no
+    /// SVID yet can afford to wait.
     #[must_use]
     pub fn for_enrolment(&self) -> Self {
         Self {
@@ -263,8 +264,8 @@ impl ServerClient {
         }
     }
 
-    /// Returns the handle for replacing an SVID that is valid for `remaining`. If there is time, it waits as long as
-    /// [`ServerClient::for_enrolment`], for the same reason: a CA rotation makes all agents renew at once.
+    /// Returns a handle for renewing an SVID that is valid for `remaining`. If time permits, it uses the same long
+    /// delays as [`ServerClient::for_enrolment`], because a CA rotation makes all agents renew at once.
     #[must_use]
     pub fn for_renewal(&self, remaining: Duration) -> Self {
         Self {
@@ -279,10 +280,10 @@ impl ServerClient {
         agent_client(self.channel(address))
     }
 
-    /// Makes a call on any available server. It may be sent to several, so it must be safe to repeat.
+    /// Makes a call on any available server. The call may be sent to several servers, so it must be idempotent.
     ///
     /// # Errors
-    /// Returns the first error that any server would return, or otherwise the last failure.
+    /// Returns the first error that is not specific to one server, or otherwise the last failure.
     pub async fn call<T, F>(&self, call: impl Fn(Address) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -325,8 +326,8 @@ impl ServerClient {
         call_with_hedging(servers, waits, send_request, classify_failure, observe).await
     }
 
-    /// Distinguishes a slow server from a frozen one with a health check. If the server responds, it is working on the
-    /// call, and repeating the call elsewhere would only add load.
+    /// Uses a health check to distinguish a slow server from a hung server. If the server responds, it is still
+    /// processing the call, and sending the call elsewhere would only add load.
     async fn postpone_hedging(
         &self,
         server: &Address,
@@ -356,7 +357,7 @@ impl ServerClient {
         let before = connections();
         let answer = call(address.clone()).await;
         if answer.as_ref().is_err_and(is_about_identity) && connections() != before {
-            // The agent's SVID was renewed while the call used a connection with the previous one.
+            // The agent's SVID was renewed while the call was using a connection authenticated with the previous SVID.
             return call(address).await;
         }
         answer
@@ -385,8 +386,8 @@ impl ServerClient {
             ServerObservation::SlowerThanOtherServer => {
                 tracing::debug!(%server, "did not respond in time");
                 self.deprioritize(server);
-                // The connection may be dead. That of the update stream is left to the keep-alive, or
-                // the next call would open a second one to the same server.
+                // The connection may be dead. The update stream's connection is left for the keep-alive to check,
+                // because dropping it here would make the next call open a second connection to the same server.
                 self.with(|known| {
                     if known.stream_server.as_ref() != Some(server) {
                         known.connections.close(server);
@@ -429,7 +430,7 @@ fn classify_failure(server: &Address, status: &Status) -> CallFailure {
     }
 }
 
-/// Whether this failure is of one server rather than of the request.
+/// Whether this failure is specific to one server, rather than caused by the request.
 #[must_use]
 pub fn is_server_failure(status: &Status) -> bool {
     matches!(

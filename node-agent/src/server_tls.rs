@@ -1,7 +1,8 @@
 //! The agent's TLS 1.3 configurations for connecting to servers.
 //!
-//! The normal one verifies the server and presents the agent's SVID, if any, rereading identity, trust and time for
-//! each handshake. The other verifies nothing, and is only for fetching signed statements.
+//! The regular configuration verifies the server and presents the agent's SVID, if any, using the current identity,
+//! trust bundle and time for each handshake. The unverified configuration skips verification, and is only used to fetch
+//! signed statements.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ impl SvidSource for OwnSvid {
     }
 }
 
-/// A TLS configuration, which has no `Debug` of its own.
+/// Wrapper for a TLS configuration, which does not implement `Debug`.
 #[derive(Clone)]
 pub struct ClientTls(pub ClientConfigSource);
 

@@ -1,8 +1,8 @@
 //! Maintains the update stream from one server: resumes at the agent's position, applies and acknowledges updates, and
 //! fails over when the server is stale, lagging or unreachable.
 //!
-//! A position is acknowledged only after the denials leading up to it are on disk. Updates older than the agent's state
-//! are rejected.
+//! A position is acknowledged only after all denials up to that position have been persisted. Updates older than the
+//! agent's state are rejected.
 
 use std::{sync::Arc, task::Poll, time::Duration};
 
@@ -49,25 +49,26 @@ pub mod convert;
 const OUTGOING_QUEUE_LEN: usize = 4;
 /// Timeout for the start of the server's response.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial jitter before the agents of a stale server search for another.
+/// Initial jitter before agents connected to a stale server start searching for another server.
 const SERVER_SEARCH_JITTER: Duration = Duration::from_millis(500);
 /// Maximum delay between search attempts.
 const SERVER_SEARCH_RETRY_MAX: Duration = Duration::from_secs(5);
-/// How long another server may take to show that it is not stale, in addition to the round trips.
+/// How long to wait for another server to confirm that it is not stale, in addition to the round trips.
 const SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Round trips for connecting, opening a stream, and one retransmission.
+/// Number of round trips allowed for connecting, opening a stream and one retransmission.
 const SERVER_SEARCH_ROUND_TRIPS: u32 = 8;
 /// The backoff between attempts to open a stream.
 const RECONNECT_DELAY_FIRST: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(10);
-/// The agents of a failed server spread their first attempt over this time. It is short, because they
-/// receive no denials meanwhile. A server that cannot keep up spreads them further with retry hints.
+/// Jitter window for the first reconnection attempt after a server fails. It is short because agents receive no denials
+/// while disconnected. A server that cannot keep up uses retry hints to stagger them further.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(1);
-/// How often an overloaded server is tried before the next one, which costs a handshake.
+/// Number of attempts on an overloaded server before failing over, which costs a handshake.
 const OVERLOADED_ATTEMPTS_MAX: u32 = 3;
-/// A complete update is expensive and classifying entries is not urgent, so a failed attempt waits this long.
+/// Minimum delay after a failed resync, since a full update is expensive and classifying entries is not urgent.
 const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(600);
-/// A stream that ends after this long does not count against its server: servers limit the age of connections.
+/// A stream that lasted at least this long is not counted as a server failure when it closes, because servers enforce a
+/// maximum connection age.
 const STABLE_STREAM_AGE: Duration = Duration::from_secs(60);
 
 /// The task that maintains the update stream.
@@ -79,23 +80,23 @@ pub struct UpdateStream {
     pub cache: AgentCache,
     pub servers: ServerClient,
     pub own_svid: OwnSvid,
-    /// Increases with each new SVID of the agent. 0 while it has no valid one.
+    /// Incremented each time the agent gets a new SVID. 0 while it has no valid SVID.
     pub svid_version: watch::Receiver<u64>,
     /// The position up to which the cache is persisted.
     pub saved_cache_position: watch::Receiver<Option<SavedCachePosition>>,
-    /// The sequence up to which the trust bundle is persisted.
+    /// Sequence number of the most recently persisted trust bundle.
     pub saved_bundle_sequence: watch::Receiver<u64>,
     /// Publishes the version of an SVID that servers reject as superseded.
     pub superseded_svid_version: watch::Sender<u64>,
     /// The authorities used to verify servers.
     pub trust: ServerTrust,
-    /// Used to fetch a bundle when the current one verifies no server.
+    /// Used to fetch a new bundle when the current bundle cannot verify any server.
     pub pinned_trust_domain_key: PinnedTrustDomainKey,
-    /// The last epoch whose servers were sent the agent's saved statement.
+    /// The last epoch for which the agent sent its saved statement to the servers.
     pub last_statement_sent_epoch: u64,
-    /// When all entries were last requested again to classify them.
+    /// Time of the last full resync to classify the entries.
     pub last_resync_at: Option<Instant>,
-    /// The reason that servers reject the agent. Cleared as soon as one accepts it.
+    /// The reason why servers are rejecting the agent. Cleared as soon as any server accepts it.
     pub server_refusal: CurrentServerRefusal,
     /// Woken when a server was reached.
     pub rotation_waker: LoopWaker,
@@ -107,7 +108,7 @@ pub struct UpdateStream {
 /// An open stream.
 struct OpenStream {
     connection: Connection,
-    /// The position that the server was asked to continue from.
+    /// The position that the server was asked to resume from.
     resumed_from: Option<ServerPosition>,
     outgoing: mpsc::Sender<pb::AgentMessage>,
     incoming: Streaming<pb::ServerMessage>,
@@ -116,16 +117,16 @@ struct OpenStream {
 }
 
 enum SessionEnd {
-    /// The agent has a new SVID: the same server, a new connection.
+    /// The agent has a new SVID, so reconnect to the same server.
     NewIdentity,
     /// Open another stream at once.
     Reopen,
-    /// Request all entries again, which is the only way to learn which of them are shared.
+    /// Request a full update, which is the only way to learn which entries are shared.
     Resync(Box<Connection>),
     /// Another server is fresher or nearer.
     Switch(Box<OpenStream>),
-    /// The servers were restored into this epoch. They must first recover their lost authorities, or the agent would
-    /// drop every SVID that those signed.
+    /// The servers were restored and have started this epoch. They must first recover their lost authorities, or the
+    /// agent would drop every SVID signed by those authorities.
     Restored(u64),
     Failed(Status),
     /// The agent is banned or evicted.
@@ -156,7 +157,7 @@ fn tell_namesakes(before: &NodeAliases, now: &NodeAliases) {
 }
 
 impl UpdateStream {
-    /// Runs until the token is cancelled, or the agent is denied and does not attest again.
+    /// Runs until the cancellation token fires, or until the agent is denied and does not re-attest.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut backoff = Backoff::new(RECONNECT_DELAY_FIRST, RECONNECT_DELAY_MAX);
         let mut next: Option<Box<OpenStream>> = None;
@@ -187,7 +188,7 @@ impl UpdateStream {
                         return;
                     }
                 }
-                // Nothing is wrong with the server, so there is no pause.
+                // The server is healthy, so reconnect without a delay.
                 SessionEnd::NewIdentity | SessionEnd::Reopen => {}
                 SessionEnd::Resync(connection) => next = self.resync(*connection, &stop).await,
                 SessionEnd::Switch(session) => next = Some(session),
@@ -201,12 +202,12 @@ impl UpdateStream {
                 }
                 SessionEnd::Failed(status) => {
                     let delay = self.retry_delay(&mut backoff, was_open);
-                    // One or two failures are usual while a server restarts.
+                    // One or two failures are normal during a server restart.
                     if backoff.consecutive_failures() == 3 {
                         tell_silence(&status);
                     }
-                    // One side does not know the other's authority and may have missed a rotation. A signed statement
-                    // shows which.
+                    // One side does not recognize the other's authority and may have missed a rotation. A signed
+                    // statement shows which side is out of date.
                     let is_doubtful =
                         is_unknown_authority(&status) || is_svid_unverifiable(&status);
                     doubt.record_failure(is_doubtful, backoff.consecutive_failures(), delay);
@@ -222,7 +223,7 @@ impl UpdateStream {
                             if changed.is_err() {
                                 return;
                             }
-                            // The last SVID may have been the reason for the failures.
+                            // The failures may have been caused by the previous SVID.
                             backoff.reset();
                         }
                         () = stop.cancelled() => return,
@@ -255,14 +256,14 @@ impl UpdateStream {
             let status = describe_with_causes(status);
             tracing::warn!(server = %address, status, "the update stream ended");
             if opened_at.elapsed() < STABLE_STREAM_AGE && !is_overloaded {
-                // Otherwise the next attempt would begin with the server that has just failed.
+                // Deprioritize the failed server so that the next attempt does not start with it.
                 self.servers.deprioritize(&address);
             }
         }
         end
     }
 
-    /// Waits for an overloaded server's retry hint, and keeps the connection to it for the next attempt.
+    /// Waits for the delay in an overloaded server's retry hint, keeping the connection open for the next attempt.
     async fn wait_for_capacity(
         &self,
         hint: Duration,
@@ -287,7 +288,7 @@ impl UpdateStream {
         backoff.next_delay(draw).max(spread.unwrap_or_default())
     }
 
-    /// Requests all entries again. The previous stream has already shown the server this agent's position.
+    /// Requests a full update. The server has already seen this agent's position on the previous stream.
     async fn resync(
         &mut self,
         connection: Connection,
@@ -324,8 +325,8 @@ impl UpdateStream {
         }
     }
 
-    /// Waits before the next attempt. If `asks`, first fetches the bundle, and skips the delay if it is new. Backoff is
-    /// only for unavailable servers.
+    /// Waits before the next attempt. If `asks` is set, fetches the bundle first and skips the delay if the bundle is
+    /// new, since backoff is only meant for unavailable servers.
     async fn pause(&self, delay: Duration, asks: bool) {
         if !asks || !self.learned_trust().await {
             tokio::time::sleep(delay).await;
@@ -350,8 +351,8 @@ impl UpdateStream {
         self.learned_trust().await;
     }
 
-    /// Resets the agent if its cluster was replaced by a new one, whose servers would otherwise appear to be behind
-    /// forever. Returns true if it was.
+    /// Resets the agent if its cluster has been replaced, since the new servers would otherwise always appear to be
+    /// behind. Returns true if the agent was reset.
     async fn reset_if_cluster_replaced(&self) -> bool {
         let Some(known) = self.cache.current().cluster_authorities.clone() else {
             return false;
@@ -370,7 +371,7 @@ impl UpdateStream {
         true
     }
 
-    /// Epoch and sequence of the bundle that servers sent last.
+    /// Returns the epoch and sequence number of the last bundle received from the servers.
     fn seen(&self) -> (u64, u64) {
         self.cache.current().bundle_epoch_and_sequence()
     }
@@ -400,7 +401,8 @@ impl UpdateStream {
         }
         let svid_version = *self.svid_version.borrow_and_update();
         let this = &*self;
-        // The server has just responded to the renewal. If it is slow now, it is busy with other agents' handshakes.
+        // The server has just responded to the renewal, so if it is slow now, it is probably busy with other agents'
+        // handshakes.
         let renewed = this.own_svid.svid().filter(|_| is_after_renewal);
         let remaining = renewed.map(|svid| svid.validity().remaining(this.host.clock.now()));
         let servers = this.servers.for_renewal(remaining.unwrap_or_default());
@@ -488,7 +490,7 @@ impl UpdateStream {
                     let end = match message {
                         Ok(Some(message)) => self.take(message, &session, &mut seeking),
                         Ok(None) => Some(SessionEnd::Failed(Status::unavailable("the server closed the stream"))),
-                        // The server ends the stream of the last SVID when it sees the new one.
+                        // The server closes the stream that uses the previous SVID as soon as it sees the new SVID.
                         Err(_) if self.svid_version.has_changed().unwrap_or(false) => {
                             Some(SessionEnd::NewIdentity)
                         }
@@ -528,7 +530,7 @@ impl UpdateStream {
         let server = &session.connection.address;
         tracing::info!(%server, "switching to another server");
         self.servers.prefer(server);
-        // The new stream's first update is relative to where the agent was when it opened.
+        // The new stream's first update is relative to the agent's position at the time the stream was opened.
         if session.resumed_from == self.cache.current().position {
             SessionEnd::Switch(session)
         } else {
@@ -536,8 +538,8 @@ impl UpdateStream {
         }
     }
 
-    /// Acknowledges the persisted position if it has changed, capping the bundle sequence at the one that is saved. A
-    /// full channel only means a slow server, and the next acknowledgement supersedes this one.
+    /// Acknowledges the persisted position if it has changed, capping the bundle sequence at the saved bundle's
+    /// sequence. A full channel only means that the server is slow, and the next acknowledgement supersedes this one.
     fn acknowledge(&mut self, session: &OpenStream, acknowledged: &mut Option<SavedCachePosition>) {
         let saved_bundle_sequence = *self.saved_bundle_sequence.borrow_and_update();
         let saved_cache_position =
@@ -573,7 +575,7 @@ impl UpdateStream {
         }
     }
 
-    /// Returns true if the agent's own SVID has a tainted authority. Replacing it opens a new stream.
+    /// Returns true if the agent's own SVID was signed by a tainted authority. Replacing the SVID opens a new stream.
     fn is_own_tainted(&self) -> bool {
         let state = self.cache.current();
         let Some(own_svid) = self
@@ -590,7 +592,7 @@ impl UpdateStream {
         authority.is_none_or(|id| state.tainted_authorities.contains_key(&id))
     }
 
-    /// Processes a message. Returns the reason if it ends the session.
+    /// Processes a message. If the message ends the session, returns the reason.
     fn take(
         &self,
         message: pb::ServerMessage,
@@ -633,8 +635,8 @@ impl UpdateStream {
         };
         if let Some(denial) = denial {
             let at = update.position.as_ref().map(from_wire);
-            // The ban may have been lifted since: a restored copy of old data must not take an agent's identity
-            // away.
+            // The ban may have been lifted since then. A server restored from old data must not cause an agent to lose
+            // its identity.
             if at.is_some_and(|at| self.cache.current().position > Some(at)) {
                 let behind = "denied by a server with older state than this agent";
                 return Some(SessionEnd::Failed(Status::unavailable(behind)));
@@ -682,8 +684,8 @@ impl UpdateStream {
         (epoch > seen.epoch && epoch != self.last_statement_sent_epoch).then_some(epoch)
     }
 
-    /// Rejects a bundle older than the trusted one. After the agent loses its cache, a lagging server could otherwise
-    /// make it serve revoked authorities.
+    /// Rejects a bundle that is older than the trusted bundle. Otherwise, a lagging server could cause an agent that
+    /// has lost its cache to serve revoked authorities.
     fn check_bundle(&self, update: &ServerUpdate) -> Result<(), Status> {
         let mut bundles = update.bundles.iter().map(|change| &change.bundle);
         let is_outdated =
@@ -696,7 +698,7 @@ impl UpdateStream {
         Ok(())
     }
 
-    /// Probes the other servers repeatedly until one is not stale.
+    /// Repeatedly probes the other servers until it finds one that is not stale.
     async fn seek(self, from: Address) -> Box<OpenStream> {
         let mut backoff = Backoff::new(SERVER_SEARCH_JITTER, SERVER_SEARCH_RETRY_MAX);
         loop {
@@ -713,7 +715,7 @@ impl UpdateStream {
         }
     }
 
-    /// Opens a stream and returns it if the server behind it is not stale.
+    /// Opens a stream and returns it if the server is not stale.
     async fn probe(&self, address: Address) -> Option<Box<OpenStream>> {
         let round_trip = self.servers.round_trip(&address).unwrap_or_default();
         let limit = SERVER_SEARCH_TIMEOUT + round_trip * SERVER_SEARCH_ROUND_TRIPS;
@@ -734,7 +736,7 @@ type Search = std::pin::Pin<Box<dyn Future<Output = Option<Box<OpenStream>>> + S
 /// Attempts to open a stream to a better server, while the current stream stays open.
 #[derive(Default)]
 struct ServerSearch {
-    /// For any server that is not stale. It ends only when it finds one.
+    /// A search for any server that is not stale. It continues until it finds one.
     fresh: Option<Search>,
     /// For one particular server, once.
     target: Option<(Address, Search)>,

@@ -1,8 +1,9 @@
 //! The authorities that the agent uses to verify servers: bootstrapped from the configuration, updated by servers, and
 //! persisted.
 //!
-//! - They are replaced as a whole, only from a verified server or statement, and never by an older bundle.
-//! - The file is replaced atomically, and eventually holds the trusted bundle.
+//! - The authorities are always replaced as a set, and only with data from a verified server or statement. An older
+//!   bundle never replaces a newer one.
+//! - The file is replaced atomically, and eventually converges to the trusted bundle.
 //! - [`ServerTrust::watch_saved_bundle_sequence`] reports only bundles that would still be trusted after a restart.
 
 use std::{
@@ -51,7 +52,7 @@ pub enum TrustError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The bundle file is neither a SPIFFE bundle document nor PEM certificates of authorities.
+    /// The bundle file contains neither a SPIFFE bundle document nor PEM-encoded CA certificates.
     #[error("{}: the trust bundle {} is neither a SPIFFE bundle nor PEM: {reason}", code::NO_TRUST_ANCHOR, path.display())]
     Malformed { path: PathBuf, reason: String },
     /// There is neither a bundle nor a pin.
@@ -77,16 +78,16 @@ pub enum BundleUpdateOutcome {
 pub struct ServerTrust {
     current: Arc<ArcSwap<ClusterAuthorities>>,
     replacement_count: Arc<watch::Sender<u64>>,
-    /// The sequence up to which the servers' bundle is persisted.
+    /// Sequence number of the most recently persisted server bundle.
     watch_saved_sequence: Arc<watch::Sender<u64>>,
     /// The highest sequence received from a server or statement. Locked while the bundle changes.
     told: Arc<Mutex<u64>>,
     /// The file's content, if known. Locked while the file is written.
     on_disk: Arc<tokio::sync::Mutex<Option<Arc<ClusterAuthorities>>>>,
-    /// Whether an operator configured a new bundle, which applies until servers send a change.
+    /// Whether an operator has configured a new bundle. That bundle is used until the servers send an update.
     given_anew: bool,
-    /// That bundle's digest, recorded only once its successor is on disk, so that it applies again after an earlier
-    /// restart.
+    /// Digest of the newly configured bundle. It is only recorded once a later bundle has been saved, so that the
+    /// configured bundle is applied again if the agent restarts before then.
     given: Arc<Mutex<Option<ConfiguredBundle>>>,
     file: PathBuf,
     disk: Arc<dyn Disk>,
@@ -99,8 +100,8 @@ impl ClusterAuthoritiesSource for ServerTrust {
 }
 
 impl ServerTrust {
-    /// Loads the saved bundle. Uses the configured one instead if that has changed, or if the saved one is missing,
-    /// unreadable or entirely expired.
+    /// Loads the saved bundle. The configured bundle is used instead if it has changed, or if the saved bundle is
+    /// missing, unreadable or entirely expired.
     ///
     /// # Errors
     /// Fails if the configured bundle cannot be read, or there is neither a bundle nor a pin.
@@ -159,8 +160,8 @@ impl ServerTrust {
         })
     }
 
-    /// Adopts the sealed cache's bundle if it is newer than the saved one. The process may have stopped between the two
-    /// writes, and only the newer bundle may verify the servers.
+    /// Adopts the sealed cache's bundle if it is newer than the saved bundle. The process may have stopped between the
+    /// two writes, and the older bundle may no longer be able to verify the servers.
     pub fn update_from_cache(&self, cached: &AgentState) {
         let cached = cached.cluster_authorities.as_ref();
         if let Some(trust) = cached.filter(|trust| self.is_overtaken(trust.bundle())) {
@@ -179,8 +180,8 @@ impl ServerTrust {
         self.current.load_full()
     }
 
-    /// Adopts a verified bundle unless it is older than one already received. Concurrent responses arrive in any order,
-    /// and a server may lag.
+    /// Adopts a verified bundle unless a newer bundle has already been received. Concurrent responses can arrive out of
+    /// order, and servers may lag.
     pub fn update(&self, trust: Arc<ClusterAuthorities>) -> BundleUpdateOutcome {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = trust.bundle().sequence.unwrap_or(0);
@@ -204,13 +205,13 @@ impl ServerTrust {
         bundle.sequence.unwrap_or(0) < *told
     }
 
-    /// Watches the sequence up to which the servers' bundle is persisted.
+    /// Watches the sequence number of the most recently persisted server bundle.
     #[must_use]
     pub fn watch_saved_bundle_sequence(&self) -> watch::Receiver<u64> {
         self.watch_saved_sequence.subscribe()
     }
 
-    /// Whether any authority in the bundle is valid now: otherwise no server can be verified.
+    /// Whether any authority in the bundle is currently valid. If none is, no server can be verified.
     #[must_use]
     pub fn is_usable(&self, now: Timestamp) -> bool {
         has_valid_anchor(self.current_authorities().bundle(), now)
@@ -275,7 +276,8 @@ impl ServerTrust {
     ) {
         let mut changes = cache.watch();
         let mut backoff = Backoff::new(SAVE_RETRY_FIRST, SAVE_RETRY_MAX);
-        // Skip the bundle cached at startup: `update_from_cache` has adopted it, or a newer one is in place.
+        // Skip the bundle cached at startup, since `update_from_cache` has already adopted it or a newer bundle is in
+        // use.
         let old = changes.borrow().cluster_authorities.clone();
         let mut done = true;
         let mut taken = old.filter(|old| *old != self.current_authorities());
@@ -284,7 +286,7 @@ impl ServerTrust {
                 let state = changes.borrow_and_update();
                 (state.cluster_authorities.clone(), state.bundle_sequence)
             };
-            // Adopt each bundle only once, since a statement may have brought a newer one.
+            // Adopt each bundle only once, since a statement may have provided a newer bundle in the meantime.
             if let Some(trust) = trust
                 && taken.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &trust))
             {
@@ -312,8 +314,8 @@ impl ServerTrust {
     }
 }
 
-/// Whether the configured bundle has changed since it was last used. A new one takes effect, but an unchanged one must
-/// not override later bundles from servers.
+/// Whether the configured bundle has changed since it was last used. A changed bundle takes effect, but an unchanged
+/// bundle must not override newer bundles from the servers.
 #[derive(Clone, Debug)]
 enum ConfiguredBundle {
     AsBefore,

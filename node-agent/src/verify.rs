@@ -25,7 +25,7 @@ pub struct VerifiedChain {
     pub serial: String,
     /// The authority that signed the leaf.
     pub authority_id: String,
-    /// The authority in the bundle that the chain leads to.
+    /// The bundle authority at which the chain terminates.
     pub anchor_id: String,
     pub validity: Validity,
 }
@@ -93,7 +93,7 @@ pub fn still_verifies(svid: &CachedSvid, bundles: &BundleSet, now: Timestamp) ->
     verify(&svid.chain, bundles, now).is_ok()
 }
 
-/// The authority that signed the agent's own SVID, if servers accept it.
+/// Returns the authority that signed the agent's own SVID, provided that servers accept it.
 #[must_use]
 pub fn own_svid_authority_id(
     chain: &[Vec<u8>],

@@ -1,9 +1,9 @@
 //! Workload attestation: runs the attestors for the process behind a connection, and binds the resulting selectors to
 //! that process. `cache` matches them against entries.
 //!
-//! The process must be alive before and after everything is read, so a reused PID yields nothing. It must still have
-//! the user and group that it connected with, so executing a set-user-ID program gains nothing. A pod's socket serves
-//! only processes of that pod.
+//! The process must be alive both before and after it is inspected, so a reused PID yields no selectors. It must still
+//! have the user and group that it connected with, so it cannot gain selectors by executing a set-user-ID program. A
+//! pod's socket serves only processes in that pod.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,8 +61,8 @@ impl WorkloadAttestors {
         }
     }
 
-    /// Acquires the process's slot, then one of its user's. A process that hangs the attestors therefore holds only one
-    /// of the user's slots.
+    /// Acquires the per-process slot first, and then a per-user slot. A process that makes the attestors hang therefore
+    /// occupies only one of its user's slots.
     async fn turn(&self, uid: u32, pid: u32) -> Result<AttestationSlot, AttestError> {
         let places = [
             self.places((uid, Some(pid)), 1),
@@ -93,8 +93,8 @@ impl WorkloadAttestors {
     /// Attests the process behind a connection.
     ///
     /// # Errors
-    /// If the process has exited or is not visible, fails the consistency checks, or yields no selectors because of an
-    /// error.
+    /// Fails if the process has exited or is not visible, if it fails the consistency checks, or if an error leaves it
+    /// with no selectors.
     pub async fn attest_peer(&self, peer: &UnixPeer) -> Result<AttestedProcess, AttestError> {
         let pid = peer.pid.ok_or(AttestError::OtherPidNamespace)?;
         let turn = self.turn(peer.uid, pid).await?;
@@ -102,7 +102,7 @@ impl WorkloadAttestors {
             return Err(AttestError::ProcessExited);
         }
         let attested = self.look(pid, turn).await;
-        // Only this check proves that `pid` referred to the same process throughout.
+        // This check is the only proof that `pid` referred to the same process throughout.
         if !peer.is_alive() {
             return Err(AttestError::ProcessExited);
         }
@@ -121,7 +121,7 @@ impl WorkloadAttestors {
     /// Attests a referenced pod, using data no older than `max_cache_age`.
     ///
     /// # Errors
-    /// If this node has no such pod, or no attestor can look it up.
+    /// Fails if the pod is not on this node, or if no attestor can look it up.
     pub async fn attest_pod(
         &self,
         pod: &PodReference,
@@ -144,8 +144,8 @@ impl WorkloadAttestors {
         self.look(pid, AttestationSlot::default()).await
     }
 
-    /// Runs all attestors concurrently, since some wait for external services. A failing attestor only loses its own
-    /// selectors, unless none remain.
+    /// Runs all attestors concurrently, since some wait for external services. If an attestor fails, its selectors are
+    /// omitted. The failure is fatal only if no selectors remain.
     async fn look(
         &self,
         pid: u32,
@@ -202,7 +202,7 @@ impl WorkloadAttestors {
         sources.into_iter().flatten().collect()
     }
 
-    /// Describes a container without inspecting its processes, or returns `None` if no attestor knows it. For
+    /// Describes a container without inspecting its processes, or returns `None` if no attestor recognizes it. For
     /// diagnostics only.
     pub async fn describe_container(&self, container: &ContainerName) -> Option<AttestedProcess> {
         let attestors = self.attestors.iter();

@@ -64,7 +64,7 @@ impl WorkloadApi {
         render: R,
     ) -> Result<Response<MessageStream<R::Message>>, Status> {
         let (caller, slot) = self.begin(extensions).await?;
-        // Return an immediate error as the response, without opening a stream.
+        // If the request fails immediately, return the error without opening a stream.
         let _identities = self
             .local_api
             .identities_for(&self.local_api.cache.current(), &caller)?;

@@ -43,10 +43,11 @@ pub struct SecretFetcher {
 }
 
 impl SecretFetcher {
-    /// Fetches the current value for this caller, or returns `None` if it still has `current_version`.
+    /// Fetches the current value for this caller, or returns `None` if the secret is still at `current_version`.
     ///
     /// # Errors
-    /// `PermissionDenied` if the caller has no access, and `Unavailable` if no server can decide.
+    /// `PermissionDenied` if the caller has no access, and `Unavailable` if no server is available to authorize the
+    /// request.
     pub async fn fetch(
         &self,
         caller: &mut AttestedCaller,
@@ -86,8 +87,8 @@ impl SecretFetcher {
         }
     }
 
-    /// Waits for [`SECRET_POLL_INTERVAL`], but fails as soon as the caller has no identity. A banned agent exits before
-    /// the next poll, and its callers would take that for a restart and keep their secrets.
+    /// Waits for [`SECRET_POLL_INTERVAL`], but fails as soon as the caller has no identity. Otherwise a banned agent
+    /// would exit before the next poll, and its callers would assume a restart and keep their secrets.
     async fn wait_for_next_poll(
         &self,
         caller: &AttestedCaller,
@@ -122,7 +123,7 @@ impl SecretFetcher {
         Ok(ids.collect())
     }
 
-    /// Rate-limits releases, each of which is a permanent audit event.
+    /// Rate-limits secret releases, because each release creates a permanent audit event.
     fn count_release(&self, caller: &AttestedCaller) -> Result<(), Status> {
         let uid = caller.uid();
         let taken = self
@@ -196,7 +197,7 @@ impl WorkloadSecrets for WorkloadSecretsService {
         let (fetcher, name) = (self.0.clone(), message.name);
         let mut caller = fetcher.local_api.attest_caller(&extensions).await?;
         let slot = fetcher.local_api.streams.open(caller.uid())?;
-        // Return an immediate error as the response, without opening a stream.
+        // If the request fails immediately, return the error without opening a stream.
         let first = fetcher.fetch(&mut caller, &name, None).await?;
         Ok(Response::new(Box::pin(async_stream::try_stream! {
             let _slot = slot;

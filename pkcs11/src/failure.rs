@@ -24,7 +24,7 @@ pub fn classify(error: Error) -> Failure {
         | RvError::MechanismInvalid
         | RvError::MechanismParamInvalid => Cause::WrongKeyType,
         RvError::EncryptedDataInvalid | RvError::EncryptedDataLenRange => Cause::InvalidCiphertext,
-        // Tokens disagree on how to report a wrong GCM tag.
+        // Tokens report an invalid GCM tag with different error codes.
         RvError::GeneralError | RvError::FunctionFailed | RvError::SignatureInvalid
             if matches!(function, Function::Decrypt) =>
         {

@@ -1,20 +1,20 @@
 //! The protocol between a server and `mintmark-pkcs11`.
 //!
-//! A static program cannot load a vendor's library, so the server starts the helper for each operation. It writes one
-//! [`Request`] as JSON to the helper's standard input, and reads one [`Response`] from its standard output.
+//! A statically linked binary cannot load a vendor's library, so the server spawns the helper for each operation. It
+//! writes one [`Request`] as JSON to the helper's standard input, and reads one [`Response`] from its standard output.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The helper's only argument, which also names the version of this protocol.
+/// The helper's only argument, which also identifies the protocol version.
 pub const SERVE_ARGUMENT: &str = "serve-v1";
 /// Maximum size of a request or a response.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Precedes the response, because some libraries print to standard output.
+/// Prefix that marks the response, because some libraries also print to standard output.
 const RESPONSE_PREFIX: &str = "mintmark-pkcs11: ";
 
-/// An operation on one key. It has no `Debug`, because it contains the PIN.
+/// An operation on one key. It does not implement `Debug`, because it contains the PIN.
 #[derive(Serialize, Deserialize)]
 pub struct Request {
     /// The vendor's library.
@@ -42,7 +42,7 @@ pub enum Operation {
         associated_data: Vec<u8>,
         plaintext: Vec<u8>,
     },
-    /// Decrypts with AES-GCM. `key_id` is from the encryption, and only explains a failure.
+    /// Decrypts with AES-GCM. `key_id` is the ID returned on encryption, and is used only to diagnose failures.
     Decrypt {
         key_id: String,
         iv: Vec<u8>,

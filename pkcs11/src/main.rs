@@ -1,6 +1,6 @@
 //! The helper program through which servers use a PKCS#11 token. See the library for its protocol.
 //!
-//! It opens a read-only session, so it cannot create, change or delete a key.
+//! The helper opens a read-only session, so it cannot create, modify or delete keys.
 
 mod failure;
 mod operations;
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
 }
 
 fn serve() -> io::Result<()> {
-    // Keeps the PIN out of core dumps and from other processes of this user.
+    // Keep the PIN out of core dumps, and hide it from this user's other processes.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_dumpable(false);
     let request: Request = serde_json::from_reader(io::stdin().take(MESSAGE_BYTES_MAX as u64))?;

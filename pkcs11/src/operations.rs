@@ -62,7 +62,7 @@ fn gcm<'a>(iv: &'a mut [u8], associated_data: &'a [u8]) -> Result<Mechanism<'a>,
     Ok(Mechanism::AesGcm(parameters.map_err(classify)?))
 }
 
-/// Finds the only key of a class with a label.
+/// Finds the unique key with the given class and label.
 fn find(session: &Session, class: ObjectClass, label: &str) -> Result<ObjectHandle, Failure> {
     let label = Attribute::Label(label.into());
     let template = [Attribute::Class(class), label.clone()];
@@ -83,7 +83,7 @@ fn find(session: &Session, class: ObjectClass, label: &str) -> Result<ObjectHand
     Err(Failure(cause, detail))
 }
 
-/// Returns an attribute that is a byte string, or nothing if the object lacks it.
+/// Returns the value of a byte string attribute, or an empty value if the object does not have the attribute.
 fn bytes(session: &Session, object: ObjectHandle, name: AttributeType) -> Result<Vec<u8>, Failure> {
     let mut found = session.get_attributes(object, &[name]).map_err(classify)?;
     Ok(match found.pop() {
@@ -124,7 +124,7 @@ fn public_key(session: &Session, label: &str) -> Result<Output, Failure> {
             "CKA_ALWAYS_AUTHENTICATE is unsupported",
         );
     }
-    // By convention the halves of a pair share their ID, while their labels may differ.
+    // By convention, both keys in a pair have the same ID, but their labels may differ.
     let id = bytes(session, private, AttributeType::Id)?;
     let template = [
         Attribute::Class(ObjectClass::PUBLIC_KEY),

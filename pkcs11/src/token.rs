@@ -1,4 +1,4 @@
-//! Finds a token and logs in, without ever using its last attempt.
+//! Finds a token and logs in, but never uses the token's last remaining PIN attempt.
 
 use cryptoki::context::Pkcs11;
 use cryptoki::error::{Error, RvError};
@@ -9,7 +9,7 @@ use mintmark_pkcs11::{Cause, Failure, Login, Request};
 
 use crate::failure::classify;
 
-/// Returns a read-only session, and records in `login` what happened to the PIN.
+/// Returns a read-only session, and records the outcome of the PIN check in `login`.
 pub fn log_in(module: &Pkcs11, request: &Request, login: &mut Login) -> Result<Session, Failure> {
     let (slot, token) = find(module, &request.token)?;
     let refuse = |detail: &str| Err(Failure(Cause::WrongCredentials, detail.to_owned()));

@@ -1,4 +1,4 @@
-//! Stable error codes, and the server's own: MM-1001 to MM-1999.
+//! The stable error code type, and the server's codes (MM-1001 to MM-1999).
 //!
 //! Codes are never reused. A test checks that each is documented in `docs/errors.md`.
 
@@ -43,7 +43,7 @@ codes! {
     DATA_DIR_FOREIGN = 1004;
     /// An address or a socket cannot be listened on.
     CANNOT_LISTEN = 1005;
-    /// The key-encryption key is not the one that sealed this server's vault.
+    /// This server's vault was sealed with a different key-encryption key.
     WRONG_KEK = 1006;
     /// The vault or a key file is damaged, exposed or missing its KEK.
     VAULT_UNUSABLE = 1007;
@@ -61,7 +61,7 @@ codes! {
     STORE_FAILED = 1013;
     /// An operator removed this server from the cluster.
     REMOVED = 1014;
-    /// The caller has no identity, and the method needs one.
+    /// The method requires authentication, but the caller has no identity.
     UNAUTHENTICATED = 1101;
     /// The caller is not authorized.
     DENIED = 1102;
@@ -147,7 +147,7 @@ codes! {
     CLOCK_SKEW = 1314;
     /// The cluster's time is ahead of the clocks.
     CLUSTER_TIME_AHEAD = 1315;
-    /// There is no quorum for a change that must not be applied later.
+    /// Quorum is unavailable, and the change must not be deferred.
     NO_QUORUM = 1320;
     /// Too few of the remaining servers are reachable.
     QUORUM_AT_RISK = 1321;
@@ -157,7 +157,7 @@ codes! {
     BACKUP = 1326;
     /// The verifier of the node's attestation evidence is unavailable.
     EVIDENCE_UNCONFIRMED = 1327;
-    /// Too few witnesses have cosigned the audit log for too long.
+    /// The audit log has lacked a witness quorum for too long.
     UNWITNESSED = 1330;
     /// None of the caller's roles permits the action.
     OUT_OF_ROLE = 1340;
@@ -217,7 +217,7 @@ codes! {
     NO_CHECKPOINT = 1402;
     /// Leaves are not on this server yet.
     LEAVES_MISSING = 1403;
-    /// Evidence that can be replayed is presented for an instance that has joined before.
+    /// Replayable evidence was presented for an instance that has already joined.
     EVIDENCE_USED = 1410;
     /// The TPM is not enrolled.
     TPM_NOT_ENROLLED = 1411;

@@ -12,7 +12,7 @@ pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
 pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
 /// The UTF-8 reason that approvers are shown.
 pub const REASON_HEADER: &str = "mintmark-reason-bin";
-/// Executes an action immediately, subject to later confirmation. The reason justifies it.
+/// Executes an action immediately, subject to after-the-fact approval. The request must state a reason.
 pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
 /// Asks `GetStatus` to probe whether a write commits. Older releases ignore it.
 pub const PROBE_COMMIT_HEADER: &str = "mintmark-probe-commit";
@@ -21,19 +21,19 @@ pub const ORIGIN_HEADER: &str = "mintmark-entry-origin";
 
 /// The `domain` of the `ErrorInfo` that carries an error code.
 pub const ERROR_DOMAIN: &str = "mintmark";
-/// Maximum number of voters. More would only slow the log down.
+/// Maximum number of voters. Additional voters would only slow down replication.
 pub const VOTERS_MAX: usize = 5;
 /// Default port of the server API, the same as SPIRE's.
 pub const DEFAULT_API_PORT: u16 = 8081;
-/// Maximum length of the source of an import, in bytes.
+/// Maximum length in bytes of an import's source name.
 pub const IMPORT_SOURCE_MAX: usize = 256;
 /// Maximum number of agents in one query.
 pub const AGENTS_PER_QUERY_MAX: usize = 500;
 
-/// Declares that a request relays another system's data. It only reduces the caller's rights.
+/// Marks a request as relaying data from another system. This can only reduce the caller's permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import {
-    /// Names the server that the data comes from; empty for files.
+    /// The name of the source server, or empty when importing from files.
     pub source: String,
     /// Whether imported entries may lead to roles and secrets.
     pub allow_roles: bool,
@@ -44,7 +44,8 @@ impl Import {
     const SOURCE_HEADER: &str = "mintmark-import-source-bin";
     const ALLOW_ROLES_HEADER: &str = "mintmark-import-allow-roles";
 
-    /// Returns `None` for an ordinary request. An unusable source counts as empty, so the limits still apply.
+    /// Returns `None` if the request is not an import. An invalid source is treated as empty, so the import
+    /// restrictions still apply.
     #[must_use]
     pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
         let source = metadata.get_bin(Self::SOURCE_HEADER)?.to_bytes().ok();
@@ -66,12 +67,12 @@ impl Import {
     }
 }
 
-/// Length of an origin in bytes, kept small for short IDs. A collision only matters if both files contain the same
-/// SPIFFE ID.
+/// Length of an origin in bytes, kept small to keep IDs short. A collision matters only if the colliding files contain
+/// the same SPIFFE ID.
 const ORIGIN_LENGTH: usize = 4;
 
-/// The hashed name of the file or directory that an entry came from, by which `mintmark entry apply` recognizes its own
-/// entries.
+/// The hashed name of the file or directory that an entry came from. `mintmark entry apply` uses it to identify the
+/// entries that it manages.
 ///
 /// The origin is a prefix of the entry ID, which is immutable and shown by every client. The server generates the ID,
 /// so this also works for callers that may not choose IDs, and reveals nothing about other entries' IDs.

@@ -2,9 +2,8 @@
 
 use sha2::{Digest as _, Sha256};
 
-/// Returns the value that fresh evidence must cover: a server's challenge and the SHA-256 of the
-/// agent's `SubjectPublicKeyInfo`. An attacker who intercepts or relays such evidence cannot use it
-/// for another key.
+/// Returns the value that fresh evidence must cover, derived from a server's challenge and the SHA-256 of the agent's
+/// `SubjectPublicKeyInfo`. An attacker who intercepts or relays the evidence cannot use it for another key.
 #[must_use]
 pub fn bind(challenge: &[u8], key_sha256: &[u8; 32]) -> [u8; 32] {
     Sha256::new()
@@ -15,8 +14,8 @@ pub fn bind(challenge: &[u8], key_sha256: &[u8; 32]) -> [u8; 32] {
         .into()
 }
 
-/// Returns true for the attestation methods that bind evidence to the agent's key. Any process on the machine can
-/// produce such evidence, so servers audit a change of key that the previous key did not authenticate.
+/// Returns true for attestation methods that bind evidence to the agent's key. Any process on the machine can produce
+/// this evidence, so servers audit key changes that were not authenticated by the previous key.
 #[must_use]
 pub fn is_binding_method(method: &str) -> bool {
     ["aws_iam", "aws_iid", "azure_imds", "gcp_iit", "tpm"].contains(&method)

@@ -170,7 +170,7 @@ where
     Box::pin(async move { Ok(grpc.streaming(method, request).await) })
 }
 
-/// A method and its receiver as a [`Service`], which tonic accepts for every kind of streaming.
+/// Wraps a method and its receiver as a [`Service`], which tonic accepts for all streaming modes.
 struct BoundMethod<S, In, Out>(Arc<S>, Method<S, In, Out>);
 
 impl<S, In, Out> Service<Request<In>> for BoundMethod<S, In, Out>

@@ -1,5 +1,5 @@
-//! Fetches and verifies statements of the trust-domain key, which give an agent or client a bundle when it cannot
-//! verify servers.
+//! Fetches and verifies statements signed by the trust-domain key. An agent or client uses them to obtain a bundle when
+//! it cannot verify the servers.
 //!
 //! No content is used until both signatures, the nonce, the trust domain and the position are verified.
 
@@ -103,12 +103,13 @@ pub struct VerifiedStatement {
     pub pin: TrustDomainKeyPin,
     /// The public key of the audit log. Empty if the server does not report it.
     pub log_vkey: String,
-    /// Whether it lists the authorities that servers can recover after a restore. Older releases list none.
+    /// Whether the statement lists the authorities that servers can recover after a restore. Older releases do not
+    /// include this list.
     pub lists_authorities: bool,
 }
 
-/// Fetches and verifies a statement. Without a `pin`, the presented key is trusted, so the connection must have
-/// verified the server.
+/// Fetches and verifies a statement. Without a `pin`, the presented key is trusted, so the server must already be
+/// authenticated on this connection.
 ///
 /// # Errors
 /// Fails if no server responds, or the statement is invalid or older than `min_epoch_and_sequence`.

@@ -1,8 +1,8 @@
 //! A single, type-erased implementation of all unary gRPC methods.
 //!
-//! tonic is generic over the request and response types, so a server with 150 methods would otherwise compile it 150
-//! times. Responses are identical to those of tonic's own codec, including for undecodable messages. The few streaming
-//! methods use tonic's codec, in `server.rs`.
+//! tonic's handler is generic over the request and response types, so it would otherwise be compiled 150 times for a
+//! server with 150 methods. Responses are identical to those of tonic's own codec, including for undecodable messages.
+//! The few streaming methods use tonic's codec, in `server.rs`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Request metadata with which an agent indicates priority to an overloaded server.
+//! Request metadata that an agent uses to indicate a request's priority to an overloaded server.
 //!
 //! It is only a hint: servers limit how much urgent work one agent may claim, and older servers ignore it.
 
@@ -10,7 +10,7 @@ pub const URGENCY_HEADER: &str = "mintmark-urgency";
 pub enum Urgency {
     /// A routine renewal of an SVID that stays valid for a long time.
     Deferrable,
-    /// A first SVID, the replacement of a tainted one, or a request without the header.
+    /// An initial SVID, a replacement for a tainted SVID, or a request without the header.
     #[default]
     Normal,
     /// A renewal of an SVID that is about to expire.

@@ -1,7 +1,7 @@
 //! Looks up users and groups by ID or name. All calls block.
 //!
-//! Any account known to the host's C library is found, even from a static binary. Such a binary reads `/etc/passwd` and
-//! `/etc/group` itself, and runs `getent` for other sources such as LDAP.
+//! Lookups find any account known to the host's C library, even in a static binary. A static binary reads `/etc/passwd`
+//! and `/etc/group` directly, and runs `getent` for other sources such as LDAP.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 
 use nix::unistd::{Gid, Group, Uid, User};
 
-/// Queries the host's C library. It is absent on systems without one, such as Mintmark's container image.
+/// The program used to query the host's C library. It is missing on systems without a C library, such as Mintmark's
+/// container image.
 const GETENT: &str = "/usr/bin/getent";
 
 /// A user account.

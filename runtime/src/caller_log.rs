@@ -1,7 +1,7 @@
 //! Rate-limits log messages that callers can trigger.
 //!
-//! Callers can cause only a few lines per second in total, and one caller cannot use up the others' budget. The number
-//! of suppressed lines is logged.
+//! All callers together can trigger only a few log lines per second, and one caller cannot exhaust the budget for the
+//! others. The number of suppressed lines is logged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,7 +48,8 @@ impl Default for CallerLogLimiter {
 }
 
 impl CallerLogLimiter {
-    /// Returns true if a message about this caller may be logged now. If any were suppressed, first logs how many.
+    /// Returns true if a message about this caller may be logged now. If earlier messages were suppressed, logs their
+    /// count first.
     #[must_use]
     pub fn may_log(&self, caller: &str) -> bool {
         let inner = &self.0;

@@ -18,7 +18,7 @@ const ANSWER_MAX: u64 = 4 * 1024 * 1024;
 /// Runs a program with the given standard input, and returns its standard output.
 ///
 /// # Errors
-/// If it cannot be started, exits with a failure, or exceeds `timeout`.
+/// Fails if the program cannot be started, exits unsuccessfully, or exceeds `timeout`.
 pub async fn run_with_input(
     program: &Path,
     arguments: &[&str],

@@ -277,7 +277,7 @@ impl ConfigParseError {
     fn unknown_key(&self, path: &Path) -> Option<UnknownKey> {
         let (field, valid_keys) = self.unknown.as_deref()?;
         let key = match self.key() {
-            // In a table whose type is selected by one of its keys, the path ends at the table.
+            // For an internally tagged table, the error path ends at the table itself.
             Some(table) if !table.ends_with(field.as_str()) => format!("{table}.{field}"),
             key => key.unwrap_or_else(|| field.clone()),
         };
@@ -352,8 +352,8 @@ fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigParseError> {
     })
 }
 
-/// Parses serde's message for an unknown field, which is all that the TOML and JSON parsers preserve: ``unknown field
-/// `a`, expected one of `b`, `c` ``.
+/// Parses serde's unknown field message, since the TOML and JSON parsers preserve only the message text: ``unknown
+/// field `a`, expected one of `b`, `c` ``.
 #[must_use]
 pub fn parse_unknown_field_error(message: &str) -> Option<(String, Vec<String>)> {
     let rest = message.strip_prefix("unknown field ")?;

@@ -125,7 +125,7 @@ impl DaemonProcess {
         })
     }
 
-    /// Reports to the service manager that the daemon has started, and follows `readiness` from then on.
+    /// Notifies the service manager that the daemon has started, and then reports changes in `readiness`.
     pub fn report_started(&self, readiness: &Readiness) {
         self.manager
             .report_readiness(readiness, &self.drain, &self.tasks);
@@ -137,7 +137,8 @@ impl DaemonProcess {
         &self.drain
     }
 
-    /// Waits for the next `SIGHUP` at which the configuration loads, applies its log filter, and returns it.
+    /// Waits for a `SIGHUP` that reloads the configuration successfully, then applies the new log filter and returns
+    /// the configuration.
     pub async fn wait_for_reload<C: DaemonConfig, E: std::error::Error + 'static>(
         &self,
         load_config: impl Fn() -> Result<C, E>,
@@ -176,8 +177,8 @@ fn follow(parent_process: ParentProcess, trigger: DrainTrigger, grace: Duration,
     });
 }
 
-/// Reads the log format from a configuration file on a best-effort basis, for a fatal error that may precede logging
-/// setup. Call it only then, because a pipe can be read only once.
+/// Reads the log format from a configuration file on a best-effort basis, to report a fatal error that may occur before
+/// logging is set up. Do not call it otherwise, because the file may be a pipe that can be read only once.
 #[must_use]
 pub fn log_format_from_file(disk: &dyn Disk, path: &Path) -> LogFormat {
     /// The part that all daemons' configurations share.

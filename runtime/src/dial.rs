@@ -27,8 +27,8 @@ pub enum DialTarget {
     },
     /// A Unix socket.
     Unix(PathBuf),
-    /// A Unix socket that a process of this user must listen on. Every connection is checked, because the socket can be
-    /// replaced between two of them.
+    /// A Unix socket whose listening process must run as the given user. Every connection is checked, because the
+    /// socket can be replaced between connections.
     UnixOfUser(PathBuf, u32),
 }
 

@@ -1,8 +1,8 @@
 //! The disk abstraction: the whole-file operations that daemons need, and the backend of a `redb` store.
 //!
 //! Data acknowledged by [`Disk::write_atomic`] or [`Disk::append`] survives a power loss. A reader of an atomically
-//! written file sees the old or the new contents, never a mix. A simulated disk may lose or tear writes that were *not*
-//! acknowledged, and nothing else.
+//! written file sees the old or the new contents, never a mix. A simulated disk may lose or tear only writes that were
+//! *not* acknowledged.
 
 use std::error::Error;
 use std::fmt;
@@ -49,7 +49,7 @@ pub struct FileOwner {
 pub struct InsecureFolder {
     /// The directory's path.
     pub path: PathBuf,
-    /// Whether another user owns it. If not, it is writable by its group or by others.
+    /// Whether the directory is owned by another user. If false, it is writable by its group or by others.
     pub is_owned_by_other_user: bool,
 }
 
@@ -123,8 +123,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Replaces a file atomically and durably, with exactly this mode.
     ///
     /// # Errors
-    /// After an error, the file has its old contents, or the new ones if only the sync failed, but never a mix. A
-    /// running process leaves no temporary files behind.
+    /// After an error, the file has its old contents, or the new contents if only the sync failed, but never a mix.
+    /// Temporary files are left behind only if the process dies.
     fn write_atomic(&self, path: &Path, content: &[u8], mode: u32) -> io::Result<()>;
 
     /// Like `write_atomic`, for a file owned by another user. Simulated disks have a single user.
@@ -279,7 +279,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Returns true if the path exists.
     ///
     /// # Errors
-    /// If that cannot be determined, for example without permission on the parent directory.
+    /// Fails if existence cannot be determined, for example without permission to access the parent directory.
     fn exists(&self, path: &Path) -> io::Result<bool>;
 
     /// Removes an empty directory. Unsupported on simulated disks.
@@ -314,7 +314,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// `NotFound`.
     fn permission_bits(&self, path: &Path) -> io::Result<u32>;
 
-    /// Returns a file's mode if its group or others have access, or `None` if it is private, as a secret must be.
+    /// Returns a file's mode if its group or others have access, or `None` if the file is private enough to hold a
+    /// secret.
     ///
     /// # Errors
     /// As for [`Self::permission_bits`].
@@ -386,7 +387,7 @@ impl dyn Disk + '_ {
     /// Runs blocking work (see [`Disk::run_blocking`]) and returns its value.
     ///
     /// # Errors
-    /// If the work panicked or the runtime is shutting down.
+    /// Fails if the work panicked or the runtime is shutting down.
     pub async fn run<R, F>(&self, work: F) -> io::Result<R>
     where
         R: Send + 'static,

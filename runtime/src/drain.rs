@@ -1,7 +1,7 @@
 //! Graceful shutdown: stop accepting work, finish what is running, and abort at a deadline.
 //!
-//! A drain cannot be cancelled once it has started, and its deadline can only move closer. [`crate::signals`] starts
-//! it, and [`crate::task::Tasks`] stops the remaining tasks.
+//! A drain cannot be cancelled once it has started, and its deadline can only be moved earlier. [`crate::signals`]
+//! starts it, and [`crate::task::Tasks`] stops the remaining tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct DrainTrigger(Arc<watch::Sender<State>>);
 #[derive(Clone, Debug)]
 pub struct DrainWatch(Arc<watch::Sender<State>>);
 
-/// Marks work in progress, which the drain waits for until its deadline.
+/// A guard that marks work in progress. The drain waits for all guards until its deadline.
 #[derive(Debug)]
 pub struct DrainGuard(Arc<watch::Sender<State>>);
 
@@ -40,8 +40,8 @@ pub fn drain() -> (DrainTrigger, DrainWatch) {
 }
 
 impl DrainTrigger {
-    /// Starts the drain with a deadline of `grace` from now. Later calls can only shorten it, and zero means
-    /// immediately.
+    /// Starts the drain with a deadline of `grace` from now. Later calls can only move the deadline earlier. A zero
+    /// `grace` stops work immediately.
     pub fn start(&self, grace: Duration) {
         let now = Instant::now();
         let asked = now.checked_add(grace).unwrap_or(now);
@@ -71,8 +71,8 @@ impl DrainTrigger {
         }
     }
 
-    /// Runs `work`, which shuts down through this drain. If the `outer` drain's deadline passes first, this drain's
-    /// deadline passes too.
+    /// Runs `work`, which uses this drain to shut down. If the `outer` drain's deadline passes first, this drain
+    /// expires at the same time.
     pub async fn run_within_outer_drain(&self, outer: &DrainWatch, work: impl Future<Output = ()>) {
         let mut work = std::pin::pin!(work);
         tokio::select! {

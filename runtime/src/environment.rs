@@ -1,4 +1,4 @@
-//! A snapshot of environment variables, so that code that honours them can be tested and simulated.
+//! A snapshot of the environment variables, so that code that reads them can be tested and simulated.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,9 +1,9 @@
 //! Serves tonic services on any [`Listener`], and creates gRPC channels over any [`Network`](crate::network::Network).
 //!
-//! tonic's own server is not used: it adds a `date` header from the real clock, which breaks replay in the simulator,
-//! and it fixes the TLS identity at construction.
+//! tonic's built-in server is not used, because it adds a `date` header from the real clock, which breaks replay in the
+//! simulator, and because its TLS identity cannot be changed after construction.
 //!
-//! - Every call has a deadline, or is a stream with keep-alive probes.
+//! - Every call either has a deadline or is a stream with keep-alive probes.
 //! - Memory use is bounded per client.
 //! - A handler panic returns `INTERNAL` to one caller and does not stop the process.
 //!
@@ -70,7 +70,7 @@ pub struct GrpcLimits {
     pub keep_alive_interval: Duration,
     /// Timeout for a keep-alive probe.
     pub keep_alive_timeout: Duration,
-    /// Deadline for the start of the response, for calls that set none.
+    /// Deadline for the start of the response, for calls that do not set their own deadline.
     pub default_deadline: Option<Duration>,
     /// Maximum size of the request headers, in bytes.
     pub max_header_list_size: u32,
@@ -84,7 +84,8 @@ pub struct GrpcLimits {
     pub anonymous_clients: AnonymousClientLimits,
 }
 
-/// Limits for clients without a certificate, on a listener that asks for one. Their legitimate requests are small.
+/// Limits for clients that do not present a certificate on a listener that requests one. Legitimate requests from these
+/// clients are small.
 #[derive(Clone, Debug)]
 pub struct AnonymousClientLimits {
     /// Maximum concurrent calls per connection.
@@ -296,7 +297,8 @@ impl ListenerContext {
         slot: ConnectionSlot,
     ) {
         let name = peer.to_string();
-        // Short and rare phases are boxed: a task keeps the memory of its largest state for as long as it lives.
+        // Box the short-lived and rare phases, because a task's future stays as large as its largest state for the
+        // task's whole lifetime.
         let established = tokio::select! {
             established = Box::pin(self.establish_connection(stream, peer, slot)) => established,
             () = self.drain.wait_for_start() => return,
@@ -344,7 +346,7 @@ impl ListenerContext {
         Ok((established, None))
     }
 
-    /// Not an `async fn`, so that the future does not keep the builder and the arguments.
+    /// This is not an `async fn`, so that the future does not capture the builder and the arguments.
     fn serve<'a>(
         self: &'a Arc<Self>,
         established: EstablishedConnection,
@@ -378,10 +380,11 @@ impl ListenerContext {
         });
         let shared = Arc::clone(self);
         let service = hyper::service::service_fn(move |request| {
-            // Boxed, so that it is freed when the response begins. A stream's task lives on.
+            // Box the future so that it is freed when the response starts, since a streaming task keeps running after
+            // that.
             Box::pin(Arc::clone(&shared).call(Arc::clone(&connection), request))
         });
-        // Boxed, because every future that it passes through would reserve room for a copy.
+        // Box the connection, because otherwise every future that it is moved through would reserve space for a copy.
         let connection = Box::new(builder.serve_connection(TokioIo::new(stream), service));
         async move {
             let served = serve_connection(

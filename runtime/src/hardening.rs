@@ -7,8 +7,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::platform;
 
-/// Disables core dumps and ptrace by the same user, because memory holds private keys. Call it once, as soon as logging
-/// is available to report a failure.
+/// Disables core dumps and ptrace by the same user, because the process has private keys in memory. Call this once, as
+/// soon as logging is initialized so that failures can be reported.
 pub fn disable_dumps_and_ptrace() {
     let done = setrlimit(Resource::RLIMIT_CORE, 0, 0).and_then(|()| platform::deny_debuggers());
     if let Err(error) = done {
@@ -51,8 +51,8 @@ pub fn open_files_max() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(limit, _)| limit)
 }
 
-/// How many TCP connections a server's API may have with this open-file limit. An eighth, within bounds, is reserved
-/// for files and the other listeners.
+/// Returns the maximum number of TCP connections to a server's API under this open-file limit. An eighth of the limit,
+/// clamped to a fixed range, is reserved for files and other listeners.
 #[must_use]
 pub fn tcp_connections_within(open_files: u64) -> usize {
     let reserve = (open_files / 8).clamp(RESERVED_DESCRIPTORS, RESERVED_DESCRIPTORS_MAX);
@@ -60,7 +60,7 @@ pub fn tcp_connections_within(open_files: u64) -> usize {
     room.unwrap_or(usize::MAX).max(1)
 }
 
-/// Caps the number of Unix connections to fit the open-file limit, and logs a warning if that lowers it.
+/// Caps the number of Unix connections to fit the open-file limit, and logs a warning if the number had to be reduced.
 #[must_use]
 pub fn cap_connections_to_fd_limit(max_connections: usize) -> usize {
     let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) else {

@@ -1,7 +1,8 @@
-//! All sources of nondeterminism in one value: wall time, randomness, network and disk.
+//! A single value that bundles all sources of nondeterminism: wall-clock time, randomness, network and disk.
 //!
-//! `main` or a simulator passes it to the components, and nothing else in the workspace accesses the machine. Monotonic
-//! time comes from `tokio::time`, which can be paused, and tasks from [`crate::task::Tasks`].
+//! `main` or a simulator passes the host to each component, and no other code in the workspace accesses the machine
+//! directly. Monotonic time comes from `tokio::time`, which can be paused, and tasks are spawned through
+//! [`crate::task::Tasks`].
 
 use std::sync::Arc;
 

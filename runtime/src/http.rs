@@ -83,7 +83,8 @@ impl HttpServer {
         Self {
             router,
             limits: ConnectionLimits {
-                // Probes, scrapers and bundle readers are far fewer than API clients, and none has a certificate.
+                // There are far fewer probes, scrapers and bundle readers than API clients, and they do not present
+                // certificates.
                 max_connections: 1024,
                 max_anonymous_connections: 1024,
                 // Stops a client that never reads its response from holding a slot forever.
@@ -96,8 +97,8 @@ impl HttpServer {
         }
     }
 
-    /// Accepts connections until the drain starts. Open connections continue in `tasks`, each holding a drain guard,
-    /// and end with the drain.
+    /// Accepts connections until draining starts. Open connections keep running in `tasks`, hold a drain guard, and are
+    /// closed when the drain ends.
     pub async fn serve(self, mut listener: Box<dyn Listener>, tasks: &Tasks, drain: DrainWatch) {
         let admission = ConnectionAdmission::new(&self.limits, self.metrics.clone());
         let handshake = self.tls.is_some();
@@ -204,8 +205,8 @@ impl Http1Service {
     }
 }
 
-/// Returns a router for `/live` (the process is running), `/ready` (it accepts work, or else 503 with the pending
-/// conditions) and `/metrics` (in OpenMetrics if the client accepts it).
+/// Returns a router for `/live` (liveness), `/ready` (readiness, or 503 with the pending conditions) and `/metrics` (in
+/// OpenMetrics format if the client accepts it).
 pub fn probe_router(readiness: Readiness, drain: DrainWatch, metrics: Metrics) -> Router {
     let ready = move || {
         let mut pending = readiness.pending_conditions();

@@ -1,11 +1,11 @@
-//! Tracks the failures of a server's background jobs, for its status.
+//! Tracks failures of a server's background jobs for status reporting.
 //!
 //! A failure is reported until its job next succeeds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A background job that can fail. `mintmark doctor` recognizes each by its ID.
+/// A background job that can fail. `mintmark doctor` identifies each job by its ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerJob {
     /// Getting a certificate from the upstream authority.
@@ -20,7 +20,7 @@ pub enum ServerJob {
     BundleEndpoint,
     /// Providing a valid certificate for the OpenID discovery listener.
     OpenIdListener,
-    /// The configured upstream is not the one that signed the newest authority.
+    /// The newest authority was not signed by the configured upstream CA.
     UpstreamMismatch,
     /// An offline CA has to sign the next authority.
     UpstreamImport,
@@ -61,7 +61,8 @@ pub struct JobFailures {
 }
 
 impl JobFailures {
-    /// Returns a handle for jobs that run once per subject, such as a cluster. The subject precedes each reason.
+    /// Returns a handle for jobs that run once per subject, such as a cluster. Failure reasons are prefixed with the
+    /// subject.
     #[must_use]
     pub fn about(&self, subject: String) -> Self {
         let reasons = Arc::clone(&self.reasons);

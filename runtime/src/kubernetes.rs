@@ -42,7 +42,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_MAX: usize = 32 * 1024 * 1024;
 /// Maximum length of a Kubernetes object name.
 pub const OBJECT_NAME_LEN_MAX: usize = 253;
-/// Number of characters of a message that an error quotes.
+/// Maximum number of characters of a message to include in an error.
 const MESSAGE_MAX: usize = 300;
 
 /// A client for one cluster's API. Clones share the credentials of a plugin.
@@ -66,8 +66,8 @@ pub enum KubernetesAccess {
     InCluster,
     /// A kubeconfig file.
     Kubeconfig(PathBuf),
-    /// A kubeconfig file that must contain its credentials. It comes from the cluster's admin, who would otherwise
-    /// receive any file that this process can read as a bearer token.
+    /// A kubeconfig file whose credentials must be inline. The file is supplied by the cluster's admin, who could
+    /// otherwise have any file that this process can read sent to them as a bearer token.
     SelfContainedKubeconfig(PathBuf),
     /// A kubeconfig file that may name a credential plugin. Anyone who can write the file can run programs as this process.
     KubeconfigWithExec(PathBuf),
@@ -86,7 +86,7 @@ impl KubernetesAccess {
         }
     }
 
-    /// Checks a kubeconfig and the files that it names, without contacting the cluster or running a plugin.
+    /// Validates a kubeconfig and the files that it references, without contacting the cluster or running a plugin.
     ///
     /// # Errors
     /// If no request could be sent with it.

@@ -43,8 +43,8 @@ pub mod work_queue;
 
 pub use self::host::Host;
 
-/// A busy server allocates from several threads at once, and musl's allocator is slow at that. Builds from source use it too, so
-/// that they behave like released ones.
+/// musl's allocator is slow when several threads allocate concurrently, as they do on a busy server. Source builds also
+/// use mimalloc, so that they behave like release binaries.
 #[cfg(feature = "allocator")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

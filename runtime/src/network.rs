@@ -63,8 +63,8 @@ impl fmt::Display for ConnectionPeer {
     }
 }
 
-/// Returns the address under which a host is rate-limited: its /64 for IPv6, and the IPv4 address for an IPv4-mapped
-/// one.
+/// Returns the address used as a host's rate-limiting key. IPv6 addresses are truncated to their /64, and IPv4-mapped
+/// addresses are converted to IPv4.
 #[must_use]
 pub fn rate_limit_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -82,8 +82,8 @@ pub trait Network: Send + Sync + fmt::Debug {
     /// Opens a TCP connection. Names are resolved; every resolved address is tried in turn.
     ///
     /// # Errors
-    /// The last address's error, or `NotFound`-like resolver errors. There is no time-out here:
-    /// the caller bounds the wait.
+    /// Returns the error for the last address tried, or a resolver error such as `NotFound`. There is no timeout, so
+    /// the caller must apply one.
     async fn connect(&self, address: &Address) -> io::Result<BoxStream>;
 
     /// An executor with its own thread and I/O driver. Simulated networks work only on the caller's runtime.
@@ -91,8 +91,8 @@ pub trait Network: Send + Sync + fmt::Debug {
         Executor::default()
     }
 
-    /// Like [`Self::connect`], but rejects loopback and private addresses, whatever a name resolves to. Use it for
-    /// addresses from untrusted input. Simulated host names count as public.
+    /// Like [`Self::connect`], but rejects loopback and private addresses, including those that a name resolves to. Use
+    /// this for addresses from untrusted input. Simulated host names are treated as public.
     ///
     /// # Errors
     /// Fails like [`Self::connect`], or with `PermissionDenied` wrapping [`NotPublicError`].
@@ -113,8 +113,8 @@ pub trait Network: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Like [`Self::connect`], but also returns a tracker for whether all sent data has arrived. Simulated networks do
-    /// not need one.
+    /// Like [`Self::connect`], but also returns a tracker that reports whether all sent data has arrived. Simulated
+    /// networks do not need a tracker.
     ///
     /// # Errors
     /// See [`Self::connect`].
@@ -156,9 +156,8 @@ pub trait Network: Send + Sync + fmt::Debug {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Listens on a Unix socket. A stale socket (one without a listener) is replaced; anything else
-    /// at the path is refused and left alone. The socket is removed when the listener is dropped,
-    /// if it is still ours.
+    /// Listens on a Unix socket. A stale socket with no listener is replaced. Any other file at the path causes an
+    /// error and is left untouched. The socket is removed when the listener is dropped, unless it has been replaced.
     ///
     /// # Errors
     /// The error's source is a [`unix_listener::BindError`].
@@ -194,7 +193,7 @@ pub trait Listener: Send {
     /// The address that peers may connect to (`127.0.0.1:4431`, or the socket's path).
     fn local_address(&self) -> String;
 
-    /// Watches whether the socket file exists, since it can be deleted. `None` if that does not apply.
+    /// Returns a watch on whether the socket file still exists, or `None` if the listener has no socket file.
     fn watch_socket_file(&self) -> Option<watch::Receiver<bool>> {
         None
     }
@@ -203,9 +202,9 @@ pub trait Listener: Send {
 /// File modes of a Unix socket and its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketPermissions {
-    /// Mode of the socket itself; connecting needs write permission on it.
+    /// Mode of the socket file. Clients need write permission to connect.
     pub socket: u32,
-    /// Mode of its directory, if that has to be created. An existing directory is left unchanged.
+    /// Mode of the parent directory, if it has to be created. An existing directory is left unchanged.
     pub directory: u32,
 }
 
@@ -358,7 +357,7 @@ pub enum AddressError {
     /// The port is not a number from 0 to 65535.
     #[error("invalid port: expected a number from 0 to 65535")]
     InvalidPort,
-    /// The host is neither a name, an IPv4 address nor an IPv6 address in brackets.
+    /// The host is not a name, an IPv4 address or a bracketed IPv6 address.
     #[error("invalid host: expected a name, an IPv4 address or an IPv6 address in square brackets")]
     InvalidHost,
 }

@@ -1,6 +1,6 @@
-//! The system calls and limits that differ between Linux and macOS. The rest of this crate is the same on both.
+//! The system calls and limits that differ between Linux and macOS. The rest of this crate is platform-independent.
 //!
-//! macOS runs only the client. Where it lacks something that only the daemons need, the function returns `Unsupported`.
+//! Only the client runs on macOS. Functions that only the daemons need return `Unsupported` if macOS lacks the feature.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -49,7 +49,7 @@ impl RateLimiter {
     /// Takes `count` tokens from the caller's bucket.
     ///
     /// # Errors
-    /// Returns the time to wait if the bucket has too few.
+    /// Returns the time to wait if the bucket has too few tokens.
     pub fn try_acquire(&self, caller: &str, count: usize) -> Result<(), Duration> {
         self.try_acquire_at_rate(caller, count, self.rate.per_second)
     }
@@ -128,7 +128,7 @@ fn wait_for(wanted: f64, tokens: f64, per_second: f64) -> Result<(), Duration> {
     }
 }
 
-/// Evicts an eighth of the callers at once, so that a flood of new ones does not cost a scan each.
+/// Evicts an eighth of the callers at once, so that a flood of new callers does not trigger a scan for every caller.
 fn forget_idle(buckets: &mut BTreeMap<String, Bucket>) {
     let mut last_used: Vec<Instant> = buckets.values().map(|bucket| bucket.at).collect();
     let mut remaining = last_used.len() / 8;

@@ -73,14 +73,14 @@ impl fmt::Debug for ConnectionInfo {
 
 /// Limits on a listener's connections, and on the request and response bytes buffered for them.
 ///
-/// A network client with a certificate is limited by the name in it, so that many agents can share one address. Other
-/// clients are limited per address (per /64 for IPv6), and together get only a share of the listener. Handshakes have
-/// their own share. The rest is reserved for clients with a certificate.
+/// Network clients with a certificate are limited per certificate name, so that many agents can share an address. Other
+/// clients are limited per address (per /64 for IPv6), and together can use only part of the listener's capacity.
+/// Handshakes have a separate quota. The remaining capacity is reserved for clients with a certificate.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
     /// Maximum concurrent connections.
     pub max_connections: usize,
-    /// Maximum queued or running TLS handshakes. One address may use half.
+    /// Maximum number of queued or running TLS handshakes. A single address may use half of this limit.
     pub max_handshakes: usize,
     /// Maximum concurrent connections from network clients without a certificate.
     pub max_anonymous_connections: usize,
@@ -89,7 +89,7 @@ pub struct ConnectionLimits {
     /// Maximum concurrent connections per certificate name.
     pub max_connections_per_identity: usize,
     /// Maximum concurrent connections per local user (Unix sockets only). Each range of 65,536 UIDs, except the first,
-    /// is limited to a quarter of the listener.
+    /// is limited to a quarter of the listener's capacity.
     pub max_connections_per_uid: usize,
     /// Maximum buffered bytes of requests and unsent responses. Clients without a certificate share a quarter, and one
     /// address may use a quarter of that.
@@ -98,7 +98,7 @@ pub struct ConnectionLimits {
     pub max_request_bytes_per_client: usize,
     /// Maximum buffered bytes per connection.
     pub max_request_bytes_per_connection: usize,
-    /// Maximum buffered bytes per connection whose client was asked for a certificate and presented none.
+    /// Maximum buffered bytes per connection for clients that were asked for a certificate but did not present one.
     pub max_bytes_per_anonymous_connection: usize,
     /// Timeout for the TLS handshake, and separately for the first bytes of the protocol.
     pub handshake_timeout: Duration,
@@ -118,9 +118,9 @@ impl Default for ConnectionLimits {
             max_connections: 16_384,
             max_handshakes: 1024,
             max_anonymous_connections: 4096,
-            // New nodes attest within a second, so this admits hundreds behind one address.
+            // New nodes attest within a second, so this is enough for hundreds of nodes behind a single address.
             max_anonymous_connections_per_ip: 128,
-            // An agent needs two or three, but many replicas may share a name.
+            // An agent needs only two or three connections, but many replicas may share a name.
             max_connections_per_identity: 256,
             max_connections_per_uid: 1024,
             max_request_bytes: 256 * MIB,
@@ -165,7 +165,7 @@ pub(crate) async fn accept_loop(
             }
             Err(error) => {
                 admission.metrics().accept_errors.inc();
-                // One listener retries; there is no herd to spread, so no jitter.
+                // No jitter is needed, because only a single listener is retrying.
                 let delay = backoff.next_delay(u64::MAX);
                 if backoff.consecutive_failures() == 1 {
                     let listener = listener.local_address();
@@ -230,7 +230,7 @@ pub(crate) async fn establish_connection(
         };
         return Ok(EstablishedConnection { stream, info, slot });
     };
-    // Boxed, so that an established connection does not keep the memory of its handshake.
+    // Box the handshake future, so that its memory is freed once the connection is established.
     let secured = Box::pin(async {
         let started = tokio::time::Instant::now();
         let hello = tls::read_client_hello(stream, handshake_timeout);
@@ -239,7 +239,8 @@ pub(crate) async fn establish_connection(
         let config = tls::with_default_server_alpn(source(), alpn);
         let remaining = handshake_timeout.saturating_sub(started.elapsed());
         let finish = slot.unless_evicted(tls::answer_client_hello(hello, config, remaining));
-        // The turn covers the cryptography only, so a slow or distant client holds up no other.
+        // The handshake slot is only held during the cryptographic work, so a slow or distant client does not delay
+        // other clients.
         let (secured, ()) = futures_util::future::join(finish, turn.release_after_yield()).await;
         let secured = secured?;
         match slot.move_to_peer_quota(&secured.peer_certificates).await {

@@ -1,6 +1,7 @@
-//! Signal handling: `SIGTERM` and `SIGINT` start a drain, a second one stops immediately, and `SIGHUP` wakes a loop.
+//! Signal handling. `SIGTERM` and `SIGINT` start a drain, a second signal stops the process immediately, and `SIGHUP`
+//! wakes a loop.
 //!
-//! Once the handlers are installed, none of these signals has its default action.
+//! Once the handlers are installed, these signals no longer trigger their default actions.
 
 use std::io;
 use std::time::Duration;
@@ -11,8 +12,9 @@ use crate::drain::DrainTrigger;
 use crate::task::Tasks;
 use crate::task::periodic::LoopWaker;
 
-/// Installs the handlers. The first `SIGTERM` or `SIGINT` starts a drain with `grace`, and the next one ends it.
-/// `SIGHUP` wakes the returned [`LoopWaker`], to reload the configuration or reopen files.
+/// Installs the handlers. The first `SIGTERM` or `SIGINT` starts a drain with `grace`, and a second signal cuts the
+/// drain short. `SIGHUP` wakes the returned [`LoopWaker`], so that the caller can reload the configuration or reopen
+/// files.
 ///
 /// # Errors
 /// If the handlers cannot be installed.

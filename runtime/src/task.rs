@@ -63,7 +63,7 @@ pub struct TaskPanic {
 enum OnPanic {
     /// The process must exit: [`Tasks::wait_for_panic`] returns.
     Fail,
-    /// One connection or request is lost; it is counted and logged.
+    /// The panic is counted and logged, and only affects a single connection or request.
     Count,
 }
 
@@ -87,7 +87,7 @@ impl Tasks {
         Self(inner, Executor::default())
     }
 
-    /// A handle on the same tasks that starts new ones on `executor`.
+    /// Returns a handle to the same set of tasks that spawns new tasks on `executor`.
     #[must_use]
     pub fn on(&self, executor: Executor) -> Self {
         Self(Arc::clone(&self.0), executor)
@@ -108,7 +108,7 @@ impl Tasks {
         self.start(name, OnPanic::Count, Box::pin(future));
     }
 
-    /// Takes the future in a box, so that tokio's part is compiled once and not for each task.
+    /// Takes a boxed future, so that tokio's spawn code is compiled once instead of being monomorphized for each task.
     fn start(&self, name: &'static str, on_panic: OnPanic, future: BoxFuture<'static, ()>) {
         let Some(registered) = self.register(name) else {
             tracing::debug!(task = name, "not started: shutting down");
@@ -170,7 +170,7 @@ impl Tasks {
         tracing::error!(task = name, message, "panic");
     }
 
-    /// Returns the number of panics so far. The simulator requires zero.
+    /// Returns the number of panics so far. The simulator requires this to be zero.
     #[must_use]
     pub fn panic_count(&self) -> u64 {
         self.0.panics.load(Ordering::Relaxed)
@@ -194,7 +194,7 @@ impl Tasks {
         let mut failures = self.0.failure.subscribe();
         match failures.wait_for(Option::is_some).await.as_deref() {
             Ok(Some(failure)) => failure.clone(),
-            // The sender is `self`, and only `Some` ends the wait.
+            // Unreachable, because `self` holds the sender and the wait only completes on `Some`.
             _ => std::future::pending().await,
         }
     }
@@ -224,7 +224,7 @@ impl Tasks {
             if self.0.lock().tasks.is_empty() {
                 return;
             }
-            // The sender is `self`, so waiting for it cannot fail.
+            // `self` holds the sender, so waiting for a change cannot fail.
             let _ = changes.changed().await;
         }
     }

@@ -90,7 +90,7 @@ impl LogControl {
         self.set_filter(&self.first)
     }
 
-    /// Replaces the filter with one such as `info` or `info,openraft=warn`.
+    /// Replaces the log filter. Examples of valid filters are `info` and `info,openraft=warn`.
     ///
     /// # Errors
     /// [`LoggingError::InvalidFilter`], in which case the old filter stays in effect.
@@ -173,9 +173,9 @@ impl FormatTime for ClockTime {
     }
 }
 
-/// The log target of the consensus library. It logs internal details at every level, including errors that are
-/// irrelevant to operators, and the server reports what matters itself. It is therefore silenced unless the level is at
-/// least `debug` or a filter names it.
+/// The log target of the consensus library. The library logs internal details at every level, including errors that are
+/// irrelevant to operators, and the server already reports the important events. The target is therefore silenced
+/// unless the level is at least `debug` or a filter mentions it explicitly.
 const CONSENSUS_LOG_TARGET: &str = "openraft";
 
 /// The valid values of a directive without a target.
@@ -189,8 +189,8 @@ pub fn check_filter(filter: &str) -> Result<(), LoggingError> {
     parse_filter(filter).map(drop)
 }
 
-/// Parses a filter, requiring a bare word to be a level. The library would treat it as a target name, so a typo such as
-/// `inof` would silence everything.
+/// Parses a filter, and rejects bare words that are not log levels. The library would treat them as target names, so a
+/// typo such as `inof` would silence all logging.
 fn parse_filter(text: &str) -> Result<Targets, LoggingError> {
     let bad = |directive: &str| LoggingError::InvalidFilter {
         directive: directive.to_owned(),

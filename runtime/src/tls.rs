@@ -31,7 +31,7 @@ pub type ClientConfigSource = Arc<dyn Fn() -> Arc<ClientConfig> + Send + Sync>;
 pub struct TlsStream {
     /// The plaintext stream.
     pub stream: BoxStream,
-    /// The peer's verified certificate chain, leaf first. Empty if it presented none.
+    /// The peer's verified certificate chain, leaf first. Empty if the peer did not present a certificate.
     pub peer_certificates: Vec<CertificateDer<'static>>,
     /// A channel binding value, identical on both sides and unique to this connection.
     pub tls_exporter: Option<[u8; 32]>,
@@ -74,7 +74,7 @@ pub(crate) async fn read_client_hello(
     within(timeout, LazyConfigAcceptor::new(acceptor, stream)).await
 }
 
-/// The second half of [`accept`]. Its first poll does the key exchange and the signature.
+/// The second half of [`accept`]. The key exchange and signing happen on the first poll.
 pub(crate) async fn answer_client_hello(
     hello: StartHandshake<BoxStream>,
     config: Arc<ServerConfig>,
@@ -110,7 +110,7 @@ pub async fn connect(
     })
 }
 
-/// Sets `protocol` as the server's ALPN protocol, unless the configuration already lists some.
+/// Sets `protocol` as the server's ALPN protocol, unless ALPN protocols are already configured.
 pub(crate) fn with_default_server_alpn(
     config: Arc<ServerConfig>,
     protocol: &'static [u8],
@@ -124,7 +124,7 @@ pub(crate) fn with_default_server_alpn(
     }
 }
 
-/// Sets `protocol` as the client's ALPN protocol, unless the configuration already lists some.
+/// Sets `protocol` as the client's ALPN protocol, unless ALPN protocols are already configured.
 pub(crate) fn with_default_client_alpn(
     config: Arc<ClientConfig>,
     protocol: &'static [u8],

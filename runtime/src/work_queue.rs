@@ -1,11 +1,11 @@
 //! Admission control for CPU-bound work.
 //!
-//! A [`WorkQueue`] lets a small, fixed amount of work start at a time. The rest waits here, where it can be ordered
-//! and shed, instead of in the scheduler's run queue, where it cannot. Slots free up as fast as the CPU works, so the
-//! queue needs no configured rate: work is shed only when it has waited too long.
+//! A [`WorkQueue`] allows only a small, fixed amount of work to run at a time. Other work waits in this queue, where it
+//! can be prioritized and shed, which is not possible in the scheduler's run queue. Slots are released as fast as the
+//! CPU completes work, so no rate has to be configured. Work is shed only when it has waited too long.
 //!
-//! A slot must be held across a point at which other tasks run, or the queue never sees contention. It must not be
-//! held while waiting for a peer, or distance looks like load.
+//! A slot must be held across a yield point, or the queue never observes contention. It must not be held while waiting
+//! for a peer, or network latency would be mistaken for load.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,17 +18,17 @@ use crate::backoff::random_fraction;
 
 mod lane;
 
-/// How many times longer than [`WorkQueueLimits::wait`] urgent work may wait, and any work at the start of a burst.
+/// Multiplier applied to [`WorkQueueLimits::wait`] for urgent work, and for all work at the start of a burst.
 const BURST_WAIT_FACTOR: u32 = 3;
-/// Queue length beyond which only callers with nothing queued may join.
+/// Queue length above which new work is accepted only from callers that have nothing queued.
 const WAITERS_MAX: usize = 8192;
-/// Authenticated work that starts for each unit of unauthenticated work while both wait.
+/// Units of authenticated work started per unit of unauthenticated work when both kinds are waiting.
 const AUTHENTICATED_SHARE: i64 = 3;
 /// Bounds of a retry hint, before jitter shortens it by up to half.
 const RETRY_HINT_MIN: Duration = Duration::from_millis(500);
 const RETRY_HINT_MAX: Duration = Duration::from_secs(10);
 
-/// The order in which waiting work starts. Within a priority, callers take turns.
+/// The order in which queued work is started. Callers with the same priority are served round-robin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// Before other authenticated work.
@@ -37,16 +37,18 @@ pub enum Priority {
     Normal,
     /// Only while no other authenticated work waits.
     Deferrable,
-    /// A quarter of the capacity while authenticated work waits, so that neither can starve the other.
+    /// Receives a quarter of the capacity while authenticated work is waiting, so that neither kind can starve the
+    /// other.
     Unauthenticated,
 }
 
-/// The size of a [`WorkQueue`], in the units of the costs that it is given.
+/// The limits of a [`WorkQueue`], in the same units as the cost of its work.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkQueueLimits {
     /// Work starts while less than this is in progress.
     pub capacity: usize,
-    /// The most that one slot takes of the capacity. Large work uses one thread, and must leave room for the others.
+    /// Maximum capacity that a single slot can consume. Even a large job uses only one thread, so it must leave
+    /// capacity for other work.
     pub slot_max: usize,
     /// How long work may wait under sustained overload.
     pub wait: Duration,
@@ -57,7 +59,7 @@ pub struct WorkQueueLimits {
 #[error("the work queue is full")]
 pub struct Shed;
 
-/// A fair priority queue in front of the CPU. Clones share it.
+/// A fair priority queue for CPU-bound work. Clones share the same queue.
 #[derive(Clone, Debug)]
 pub struct WorkQueue {
     limits: WorkQueueLimits,
@@ -79,7 +81,7 @@ struct QueueState {
     congested_since: Option<Instant>,
     /// Moving average of the time that one unit of work takes at full load.
     unit_time: Duration,
-    /// When the work that was shed so far would be done.
+    /// The estimated time at which all work shed so far would have been completed.
     backlog_until: Option<Instant>,
 }
 
@@ -101,10 +103,10 @@ impl WorkQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until work of this cost may start. Dropping the future leaves the queue.
+    /// Waits until work of this cost may start. Dropping the future removes the work from the queue.
     ///
     /// # Errors
-    /// [`Shed`] if it waited too long, or the queue is full and the caller already has work in it.
+    /// [`Shed`] if the work waited too long, or if the queue is full and the caller already has work queued.
     pub async fn admit(
         &self,
         priority: Priority,
@@ -121,7 +123,7 @@ impl WorkQueue {
         };
         let (mut slot, started, patience) = {
             let mut state = self.lock();
-            // The queue is empty while there is capacity, so this overtakes no waiter.
+            // The queue is empty whenever there is spare capacity, so this cannot jump ahead of a waiter.
             if state.in_progress < self.limits.capacity {
                 state.in_progress = state.in_progress.saturating_add(size);
                 return Ok(slot(Stage::Started(now)));
@@ -149,8 +151,8 @@ impl WorkQueue {
         Ok(slot)
     }
 
-    /// Suggests when to retry shed work of this cost. Each call extends the backlog, so retries are spread over the time
-    /// that all shed work needs.
+    /// Suggests a retry delay for shed work of this cost. Each call extends the backlog, so retries are spread over the
+    /// time needed to process all shed work.
     #[must_use]
     pub fn retry_hint(&self, cost: usize, jitter_seed: u64) -> Duration {
         let (now, mut state) = (Instant::now(), self.lock());
@@ -212,7 +214,7 @@ enum Stage {
     Started(Instant),
 }
 
-/// Permission to do admitted work. Dropping it lets the next work start.
+/// A permit to run admitted work. Dropping it allows the next queued work to start.
 #[derive(Debug)]
 #[must_use = "the slot is released when it is dropped"]
 pub struct WorkSlot {
@@ -223,7 +225,7 @@ pub struct WorkSlot {
 }
 
 impl WorkSlot {
-    /// Releases the slot after other ready tasks have run. For work that was done without an `await`.
+    /// Releases the slot after yielding to other ready tasks. Use this for work that completed without an `await`.
     pub async fn release_after_yield(self) {
         tokio::task::yield_now().await;
     }
@@ -235,12 +237,12 @@ impl Drop for WorkSlot {
         let mut state = self.queue.lock();
         match &self.stage {
             Stage::Queued(priority, caller, id) => {
-                // If it is no longer there, it was started a moment ago and has capacity to return.
+                // If the waiter is no longer queued, it has just been started and its capacity must be released.
                 if state.lane(*priority).remove(caller, *id) {
                     return state.note_departure();
                 }
             }
-            // By Little's law, a full queue completes `capacity` in the time for which one slot is held.
+            // By Little's law, a saturated queue completes `capacity` units of work in the time that one slot is held.
             Stage::Started(since) => {
                 let held = now.saturating_duration_since(*since);
                 let sample = held.saturating_mul(units(self.size)) / units(self.cost);
@@ -253,7 +255,7 @@ impl Drop for WorkSlot {
         {
             state.note_departure();
             state.in_progress = state.in_progress.saturating_add(waiter.size);
-            // A waiter that is being dropped returns the capacity itself.
+            // If the waiter is being dropped, it releases its own capacity.
             let _ = waiter.start.send(now);
         }
     }

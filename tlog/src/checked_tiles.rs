@@ -1,7 +1,7 @@
 //! Verified access to a tree that is read from its tiles.
 //!
 //! [`CheckedTiles`] returns only hashes that are authenticated by the checkpoint, so the tiles may come from an
-//! untrusted source. It reports which tile it needs next, parents before children, and the caller fetches it.
+//! untrusted source. It tells the caller which tile to fetch next, requesting parents before children.
 
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
@@ -29,7 +29,7 @@ pub type TileReadError = Box<dyn StdError + Send + Sync>;
 #[derive(Debug)]
 pub struct TileHashReader<R>(pub R);
 
-/// Locates the stored hashes that a node is computed from, as (tile level, first index, count).
+/// Returns the location of the stored hashes from which a node is computed, as (tile level, first index, count).
 fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
     let tiles = (level / TILE_HEIGHT).min(LEVEL_MAX);
     let above = level.saturating_sub(tiles.saturating_mul(TILE_HEIGHT));
@@ -37,7 +37,7 @@ fn hashes_of_node(level: u8, index: u64) -> Option<(u8, u64, u64)> {
     Some((tiles, index.checked_mul(count)?, count))
 }
 
-/// Returns the tile that holds a node, or the hashes that it is computed from, in a tree of `tree_size` leaves.
+/// Returns the tile that contains a node, or the hashes needed to compute it, in a tree of `tree_size` leaves.
 #[must_use]
 pub fn tile_containing_node(level: u8, index: u64, tree_size: u64) -> Option<TileId> {
     let (level, first, _) = hashes_of_node(level, index)?;
@@ -70,7 +70,7 @@ impl<R: TileReader> HashReader for TileHashReader<R> {
     }
 }
 
-/// Computes the root over adjacent nodes, whose number must be a power of two.
+/// Computes the root of a run of adjacent nodes. The number of nodes must be a power of two.
 fn subtree_root(nodes: &[Hash]) -> Option<Hash> {
     let mut level = nodes.to_vec();
     while level.len() > 1 {
@@ -89,13 +89,14 @@ pub enum TileMismatch {
     /// The tile was altered, belongs to another log or has the wrong width.
     #[error("{0} does not match the checkpoint")]
     Altered(TileId),
-    /// A tile on the right edge was altered. Only the root reveals this, so it is not known which one.
+    /// A tile on the right edge was altered. This is detected only through the root hash, so the specific tile is
+    /// unknown.
     #[error("the last tiles of the log do not match the checkpoint's root hash")]
     EdgeTileAltered,
 }
 
-/// Tiles that have been verified against a checkpoint. It caches the last full tile of each level, which suits reading
-/// from left to right.
+/// Tiles that have been verified against a checkpoint. The most recent full tile of each level is cached, which makes
+/// sequential reads efficient.
 #[derive(Debug)]
 pub struct CheckedTiles {
     size: u64,
@@ -175,8 +176,8 @@ impl CheckedTiles {
         edge.or_else(|| self.inner.get(level, tile_index))
     }
 
-    /// Returns the next tile to [`add`](Self::add) on the path to this one, or `None` if it is already present or not
-    /// in the tree.
+    /// Returns the next tile to [`add`](Self::add) on the path to the given tile, or `None` if the given tile is
+    /// already present or is not in the tree.
     #[must_use]
     pub fn next_missing(&self, level: u8, tile_index: u64) -> Option<TileId> {
         let (mut level, mut tile_index) = (level, tile_index);

@@ -1,7 +1,7 @@
 //! Checkpoints (C2SP tlog-checkpoint), which state the size and root of a log's tree.
 //!
-//! The encoding is canonical, so two checkpoints that we write for the same tree are byte-identical. Signatures are
-//! handled by [`crate::note`].
+//! The encoding is canonical, so checkpoints for the same tree are always byte-identical. Signatures are handled by
+//! [`crate::note`].
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -19,7 +19,7 @@ use crate::note::{NoteError, NoteSignature, SignError, SignedNote, parse_signatu
 /// The prefix of an encoded private key.
 const SECRET_PREFIX: &str = "PRIVATE+KEY+";
 
-/// Maximum length of a witness's response, which is the same as that of a note.
+/// Maximum length of a witness's response. This is the same as the maximum length of a note.
 pub const WITNESS_RESPONSE_LENGTH_MAX: usize = crate::note::NOTE_LENGTH_MAX;
 
 /// The public key of a witness, with its name.
@@ -42,7 +42,7 @@ pub enum WitnessResponseError {
     /// It is not a list of signature lines.
     #[error("the response is not a list of signature lines")]
     Malformed(#[source] NoteError),
-    /// It has no cosignature by the witness, or an invalid one.
+    /// The witness's cosignature is missing or invalid.
     #[error("the response has no cosignature from the witness's key")]
     Cosignature(#[source] CosignatureError),
 }
@@ -74,10 +74,11 @@ impl WitnessKey {
         self.cosigned_at(note).map(|_| note.unverified_text())
     }
 
-    /// Verifies the cosignature in a witness's response and adds it to the note, replacing earlier ones by this key.
+    /// Verifies the cosignature in a witness's response and adds it to the note, replacing any earlier cosignatures by
+    /// the same key.
     ///
     /// # Errors
-    /// If the cosignature is missing or invalid. The note is then unchanged.
+    /// If the cosignature is missing or invalid. In that case, the note is left unchanged.
     pub fn add_cosignature_from_response(
         &self,
         note: &mut SignedNote,
@@ -181,8 +182,8 @@ impl WitnessSigner {
 
     /// Derives the ML-DSA-44 key pair from the same seed.
     ///
-    /// Sharing the seed is safe: a quantum computer can recover the Ed25519 private scalar, but not the seed that it
-    /// was hashed from.
+    /// Sharing the seed is safe, because a quantum computer could recover the Ed25519 private scalar but not the seed
+    /// from which it was derived by hashing.
     ///
     /// # Errors
     /// See [`Self::from_seed`].

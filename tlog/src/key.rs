@@ -21,9 +21,9 @@ pub const PUBLIC_KEY_LENGTH: usize = 32;
 pub enum SignatureKind {
     /// Ed25519 over the text of a note.
     Ed25519 = 0x01,
-    /// Ed25519 over a checkpoint and a time, by a witness.
+    /// A witness's Ed25519 signature over a checkpoint and a timestamp.
     Ed25519Cosignature = 0x04,
-    /// ML-DSA-44 over a checkpoint and a time, by a witness.
+    /// A witness's ML-DSA-44 signature over a checkpoint and a timestamp.
     MlDsa44Cosignature = 0x06,
 }
 

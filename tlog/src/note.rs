@@ -13,8 +13,8 @@ use thiserror::Error;
 
 use crate::key::{NamedKey, is_key_name};
 
-/// Maximum length of a note. Ours are a few hundred bytes; the limit keeps a hostile peer from making us scan
-/// megabytes.
+/// Maximum length of a note. Mintmark's notes are only a few hundred bytes long, and the limit prevents a malicious
+/// peer from forcing a scan of megabytes of input.
 pub const NOTE_LENGTH_MAX: usize = 64 * 1024;
 
 /// Maximum number of signature lines, which leaves ample room for a log's witnesses.
@@ -47,17 +47,16 @@ pub enum NoteError {
     /// Longer than [`NOTE_LENGTH_MAX`].
     #[error("the note is too long")]
     TooLong,
-    /// No blank line between text and signatures, an empty text, or one that
-    /// does not end in a newline.
+    /// The text is empty, does not end in a newline, or is not separated from the signatures by a blank line.
     #[error("the note has no text before its signatures")]
     MalformedText,
     /// Control characters other than newline.
     #[error("the note contains a control character")]
     ControlCharacter,
-    /// A signature line is malformed, or there are none or more than [`SIGNATURES_MAX`].
+    /// A signature line is malformed, or the number of lines is zero or exceeds [`SIGNATURES_MAX`].
     #[error("a signature line is malformed")]
     MalformedSignatureLine,
-    /// An empty key name, or one with white space or a plus sign.
+    /// The key name is empty, or contains whitespace or a plus sign.
     #[error("the key name is empty or contains white space or a plus sign")]
     InvalidKeyName,
     /// An encoded verifier key is malformed or has the wrong key ID.
@@ -85,7 +84,7 @@ pub enum SignError {
     /// The text is not valid in a note.
     #[error("the text cannot be signed as a note")]
     InvalidText(#[source] NoteError),
-    /// The signer's output does not verify under the key it was made for.
+    /// The signer's output does not verify against the corresponding public key.
     #[error("the signer made a signature that does not verify")]
     Unverifiable,
     /// The seed is invalid.
@@ -122,7 +121,7 @@ impl NoteVerifier {
     }
 }
 
-/// A named Ed25519 key pair in memory that signs notes.
+/// A named, in-memory Ed25519 key pair for signing notes.
 pub struct NoteSigner {
     verifier: NoteVerifier,
     key: Ed25519KeyPair,
@@ -179,7 +178,7 @@ impl SignedNote {
         if note.len() > NOTE_LENGTH_MAX {
             return Err(NoteError::TooLong);
         }
-        // Split at the last blank line, because the text may contain others.
+        // Split at the last blank line, because the text itself may contain blank lines.
         let split = note.rfind("\n\n").ok_or(NoteError::MalformedText)?;
         let (text, rest) = note
             .split_at_checked(split.saturating_add(1))
@@ -233,8 +232,8 @@ impl SignedNote {
         true
     }
 
-    /// Replaces the lines that match `is_replaced` with a verified line. If the note is full, the last other line is
-    /// dropped.
+    /// Replaces the lines that match `is_replaced` with a verified line. If the note is full, the last of the remaining
+    /// lines is dropped to make room.
     pub(crate) fn replace_signatures(
         &mut self,
         is_replaced: impl Fn(&NoteSignature) -> bool,

@@ -1,7 +1,7 @@
 //! Offline inclusion proofs (C2SP tlog-proof), which can be verified with only the log's public key.
 //!
-//! The encoding is canonical. [`OfflineProof::verify`] trusts only the key and returns only signed data. The leaf and
-//! the extra data are opaque here.
+//! The encoding is canonical. [`OfflineProof::verify`] trusts only the key and returns only signed data. This module
+//! treats the leaf and the extra data as opaque.
 
 use std::fmt;
 use std::str::FromStr;
@@ -24,7 +24,7 @@ const INDEX_PREFIX: &str = "index ";
 /// The height of a tree with 2^64 leaves.
 const HASHES_MAX: usize = 64;
 
-/// Maximum length of a proof: a checkpoint, plus as much again for the lines before it.
+/// Maximum length of a proof. This allows for a checkpoint, plus the same amount for the preceding lines.
 const LENGTH_MAX: usize = 2 * NOTE_LENGTH_MAX;
 
 /// An unverified inclusion proof with its checkpoint.
@@ -52,7 +52,7 @@ pub enum OfflineProofError {
     /// The index is missing, or not a decimal number without leading zeros.
     #[error("the `index` line is missing or malformed")]
     InvalidIndex,
-    /// A hash is not base64 of 32 bytes, there are too many hashes, or the text is truncated.
+    /// A hash is not a base64-encoded 32-byte value, there are too many hashes, or the text is truncated.
     #[error("a hash in the proof is malformed")]
     InvalidHash,
 }

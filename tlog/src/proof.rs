@@ -1,7 +1,7 @@
 //! Generation and verification of inclusion and consistency proofs.
 //!
-//! Proofs are generated from the nodes in a [`HashReader`] and verify against the root of the requested tree size.
-//! Verification needs no stored nodes. It consumes every hash, so a proof with extra hashes is rejected.
+//! Proofs are generated from the nodes in a [`HashReader`], and verify against the root for the requested tree size.
+//! Verification does not need any stored nodes. It must consume every hash, so a proof with extra hashes is rejected.
 
 use std::error::Error as StdError;
 
@@ -13,7 +13,7 @@ use crate::tree::{Hash, empty_root, node_hash};
 
 /// Reads completed nodes of a tree.
 pub trait HashReader {
-    /// The hash of the perfect subtree at `index` of `level` (0: leaves).
+    /// Returns the hash of the perfect subtree at `index` on `level`. Level 0 contains the leaves.
     ///
     /// # Errors
     /// [`ReadError::Missing`] when the store has no such node, and
@@ -114,8 +114,8 @@ pub fn inclusion_proof(
     }
     let mut proof = Vec::new();
     let (mut start, mut end) = (0, size);
-    // Walks down to the leaf; at most 64 steps, because each one halves the
-    // power of two that covers the range.
+    // Walk down to the leaf. This takes at most 64 steps, because each step halves the power of two that covers the
+    // range.
     while end - start > 1 {
         let middle = start + split_point(end - start);
         if index < middle {
@@ -236,7 +236,8 @@ pub fn verify_consistency(
     let shared = node.trailing_ones();
     node >>= shared;
     last >>= shared;
-    // If the old tree is a perfect subtree of the new one, the proof omits its root, so start from that.
+    // If the old tree is a perfect subtree of the new tree, the proof omits the old root, so use it as the starting
+    // hash.
     let (seed, rest) = if node == 0 {
         (old_root, proof)
     } else {
@@ -289,7 +290,7 @@ fn range_root(reader: &impl HashReader, start: u64, end: u64) -> Result<Hash, Re
     let mut length = end - start;
     let mut root: Option<Hash> = None;
     let mut edge = end;
-    // From the smallest perfect subtree, on the right, to the largest.
+    // Combine the perfect subtrees from right to left, smallest first.
     while length > 0 {
         let level = length.trailing_zeros();
         edge -= 1 << level;

@@ -11,7 +11,7 @@ use crate::tree::{HASH_LENGTH, Hash};
 /// Hashes (or entries) of a full tile.
 pub const TILE_WIDTH: u64 = 256;
 
-/// Tree levels that one tile level spans: log2 of [`TILE_WIDTH`].
+/// Number of tree levels spanned by one tile level. Equal to log2 of [`TILE_WIDTH`].
 pub const TILE_HEIGHT: u8 = 8;
 
 /// Highest tile level of a tree with 2^64 leaves.
@@ -29,7 +29,7 @@ pub enum TileLevel {
 /// Identifies a full or partial tile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TileId {
-    /// The tile's level, or that it is an entry bundle.
+    /// The tile's level, or a marker for an entry bundle.
     pub level: TileLevel,
     /// Position in its level.
     pub index: u64,
@@ -62,7 +62,7 @@ impl fmt::Display for TileId {
             TileLevel::Hashes(level) => write!(f, "tile/{level}/")?,
             TileLevel::Entries => f.write_str("tile/entries/")?,
         }
-        // Groups of three digits; all but the last are marked with an x.
+        // The index is split into groups of three digits. Every group except the last is prefixed with an x.
         let mut groups = Vec::new();
         let mut rest = self.index;
         loop {
@@ -170,7 +170,7 @@ pub fn tiles_added(old_size: u64, new_size: u64) -> impl Iterator<Item = TileId>
     entries.chain(hashes)
 }
 
-/// Returns the tiles that are added to one level when it grows from `before` to `nodes` nodes.
+/// Returns the tiles added to a level when its node count grows from `before` to `nodes`.
 fn level_tiles(level: TileLevel, before: u64, nodes: u64) -> impl Iterator<Item = TileId> {
     let full = (before / TILE_WIDTH..nodes / TILE_WIDTH).map(move |index| TileId {
         level,
@@ -222,7 +222,7 @@ pub fn encode_bundle<E: AsRef<[u8]>>(entries: &[E]) -> Result<Vec<u8>, EntryBund
 /// Decodes an entry bundle.
 ///
 /// # Errors
-/// If it is truncated or holds more than 256 entries.
+/// If the bundle is truncated or contains more than 256 entries.
 pub fn decode_bundle(bytes: &[u8]) -> Result<Vec<&[u8]>, EntryBundleError> {
     let mut entries = Vec::new();
     let mut rest = bytes;

@@ -1,7 +1,8 @@
 //! Hashing and the compact right edge of an append-only Merkle tree.
 //!
-//! A [`Frontier`] of `n` leaves stores one hash per set bit of `n`, largest perfect subtree first, so appending and
-//! computing the root each take at most 64 hashes. Proofs need interior nodes and are in [`crate::proof`].
+//! A [`Frontier`] of `n` leaves stores one hash per set bit of `n`, largest perfect subtree first, so appending a leaf
+//! and computing the root each take at most 64 hash operations. Proofs require interior nodes, and are implemented in
+//! [`crate::proof`].
 
 use sha2::{Digest, Sha256};
 use thiserror::Error;
@@ -84,11 +85,10 @@ impl Frontier {
         self.size
     }
 
-    /// Appends a leaf, given its [`leaf_hash`], and returns the nodes that it
-    /// completed, lowest first; the first one is the leaf itself.
+    /// Appends a leaf, given its [`leaf_hash`], and returns the newly completed nodes, lowest first. The first node is
+    /// the leaf itself.
     ///
-    /// A tree of `u64::MAX` leaves is full: a push to it changes nothing and
-    /// returns no node.
+    /// A tree with `u64::MAX` leaves is full. Pushing to a full tree has no effect and returns no nodes.
     pub fn push(&mut self, leaf: Hash) -> Vec<CompletedNode> {
         let index = self.size;
         let Some(size) = index.checked_add(1) else {
@@ -100,7 +100,7 @@ impl Frontier {
             hash: leaf,
         };
         let mut completed = vec![node];
-        // Each trailing one bit of the old size is a perfect subtree of equal height directly to the left.
+        // Each trailing 1 bit in the old size corresponds to a perfect subtree of equal height immediately to the left.
         for _ in 0..index.trailing_ones() {
             let Some(left) = self.nodes.pop() else { break };
             node = CompletedNode {

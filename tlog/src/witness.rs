@@ -1,7 +1,7 @@
 //! Requests and responses of the witness protocol (C2SP tlog-witness).
 //!
-//! A witness accepts a checkpoint, from any sender, only with a proof that it extends the last one that the witness
-//! cosigned. The caller handles HTTP, and must persist the new checkpoint before responding.
+//! A witness accepts a checkpoint from any sender, but only with a proof that it extends the last checkpoint that the
+//! witness cosigned. The caller handles HTTP, and must persist the new checkpoint before responding.
 
 use std::fmt;
 use std::str::FromStr;
@@ -31,7 +31,7 @@ const OLD_SIZE_PREFIX: &str = "old ";
 pub struct AddCheckpoint {
     /// Size of the last checkpoint that the witness cosigned, or 0 if there is none.
     pub old_size: u64,
-    /// The consistency proof from that checkpoint to the new one.
+    /// The consistency proof from the last cosigned checkpoint to the new checkpoint.
     pub proof: Vec<Hash>,
     /// The new checkpoint, signed by the log.
     pub note: SignedNote,
@@ -46,7 +46,8 @@ pub enum AddCheckpointError {
     /// The first line is not `old`, a space and a number.
     #[error("the first line is not `old SIZE`")]
     InvalidOldSize,
-    /// A line of the proof is not base64 of 32 bytes, there are too many, or no empty line follows.
+    /// A proof line is not a base64-encoded 32-byte hash, there are too many lines, or the proof is not followed by an
+    /// empty line.
     #[error("the consistency proof is malformed, or has no empty line after it")]
     MalformedProof,
     /// The rest is not a signed note.
@@ -63,7 +64,7 @@ pub enum CosignRefusal {
     /// The log is unknown.
     #[error("this witness does not know the log")]
     UnknownLog,
-    /// The checkpoint has no valid signature by a known key of the log.
+    /// The checkpoint has no valid signature from any of the log's known keys.
     #[error("the checkpoint is not signed by a log key that this witness trusts")]
     NotSigned,
     /// The old size does not match the witness's last checkpoint.
@@ -81,7 +82,7 @@ pub enum CosignRefusal {
 }
 
 impl CosignRefusal {
-    /// Returns the HTTP status that the specification assigns to this refusal.
+    /// Returns the HTTP status that the specification defines for this rejection.
     #[must_use]
     pub fn status(self) -> u16 {
         match self {
@@ -112,7 +113,7 @@ impl AddCheckpoint {
     /// checkpoint to cosign.
     ///
     /// # Errors
-    /// The first check that fails, in the order of the specification.
+    /// The error for the first failed check. Checks run in the order given in the specification.
     pub fn check(
         &self,
         log_verifiers: &[NoteVerifier],
@@ -123,7 +124,7 @@ impl AddCheckpoint {
         for key in log_verifiers.iter().filter(|log| log.name() == origin) {
             match self.note.verify(key) {
                 Ok(signed) => text = Ok(signed),
-                // One invalid signature rejects the note, even if another is valid.
+                // A single invalid signature causes the note to be rejected, even if another signature is valid.
                 Err(NoteVerifyError::WrongSignature) => return Err(CosignRefusal::NotSigned),
                 Err(NoteVerifyError::NotSigned) => text = text.or(Err(CosignRefusal::NotSigned)),
             }

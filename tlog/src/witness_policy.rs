@@ -1,6 +1,6 @@
 //! Policies that define which witnesses must cosign a checkpoint (C2SP tlog-policy).
 //!
-//! Each key and each group member appears only once, so a witness is never counted twice. A group refers only to
+//! Each key and each group member appears only once, so a witness is never counted twice. A group can refer only to
 //! earlier lines, so there are no cycles. Names are octet strings, as in the specification.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::note::{NoteError, NoteVerifier, SignedNote};
 pub const POLICY_LENGTH_MAX: usize = 64 * 1024;
 /// Maximum number of logs in a policy.
 pub const LOGS_MAX: usize = 64;
-/// Maximum number of witnesses in a policy. Their signatures and the log's must fit into a note.
+/// Maximum number of witnesses in a policy. Their signatures must fit in a note together with the log's signature.
 pub const WITNESSES_MAX: usize = 48;
 /// Maximum number of ML-DSA-44 witnesses, whose cosignatures take 3 KiB each.
 pub const ML_DSA_WITNESSES_MAX: usize = 16;
@@ -42,7 +42,7 @@ pub struct PolicyWitness {
     pub name: String,
     /// Its public key.
     pub key: WitnessKey,
-    /// The URL to submit checkpoints to, if the policy gives one.
+    /// The URL for submitting checkpoints, if specified in the policy.
     pub url: Option<String>,
 }
 
@@ -107,13 +107,13 @@ pub enum PolicyProblem {
     /// The name is already a member of a group.
     #[error("one of the names is in a group already")]
     AlreadyInGroup,
-    /// A threshold that is not a number from 1 to the number of members.
+    /// The threshold is not a number between 1 and the number of members.
     #[error("the number has to be any, all, or from 1 to the number of members")]
     InvalidThreshold,
     /// The policy has a second `quorum` line.
     #[error("there is a quorum already")]
     SecondQuorum,
-    /// The policy has no `quorum` line. Reported at its last line.
+    /// The policy has no `quorum` line. The error is reported at the last line of the policy.
     #[error("the policy ends without a line `quorum NAME`")]
     NoQuorum,
     /// There are more logs, witnesses or groups than this build supports.
@@ -165,7 +165,7 @@ impl WitnessPolicy {
     /// Parses a policy like an implementation without ML-DSA-44 support.
     ///
     /// # Errors
-    /// The errors of [`Self::parse`], and an error for any ML-DSA-44 key.
+    /// The same errors as [`Self::parse`], plus an error if the policy contains an ML-DSA-44 key.
     pub fn parse_ed25519_only(text: &[u8]) -> Result<Self, PolicyError> {
         Self::read(text, false)
     }

@@ -1,9 +1,9 @@
-//! EK certificates: extracts them from NV storage, and verifies that a manufacturer's CA issued one.
+//! Extracts EK certificates from NV storage, and verifies that they were issued by a manufacturer's CA.
 //!
-//! A certificate shows only that a key belongs to a genuine TPM; the enrolment decides whether the node may join. Web PKI
-//! validators reject many genuine EK certificates, for their critical extensions or their encoding, so this module
-//! checks only the key, the issuer names, the signatures, and that each intermediate is a CA. It ignores validity
-//! periods: an EK certificate cannot be renewed, and often outlives its issuer.
+//! A certificate proves only that a key belongs to a genuine TPM. Whether the node may join is determined by its
+//! enrolment. Web PKI validators reject many genuine EK certificates because of their critical extensions or encoding,
+//! so this module checks only the key, the issuer names, the signatures, and that each intermediate is a CA. Validity
+//! periods are ignored, because an EK certificate cannot be renewed and often outlives its issuer.
 
 use der::Decode as _;
 use der::asn1::AnyRef;
@@ -20,7 +20,7 @@ const SIGNATURES_MAX: usize = 16;
 /// Length of the longest header that precedes a certificate in NV storage.
 const HEADER_MAX: usize = 7;
 
-/// Splits the contents of NV indices into DER certificates, skipping a TPM 1.2 header and any padding after the last.
+/// Splits the contents of NV indices into DER certificates, skipping any TPM 1.2 header and trailing padding.
 #[must_use]
 pub fn split_certificates(stored: &[u8]) -> Vec<&[u8]> {
     let mut starts = stored.windows(2).take(HEADER_MAX + 1);
@@ -50,8 +50,8 @@ pub enum EkCertificateError {
     UnknownIssuer,
 }
 
-/// Verifies that `presented[0]` certifies `key`, and leads to one of `authorities` through the other presented
-/// certificates. An authority need not be self-signed.
+/// Verifies that `presented[0]` certifies `key` and chains to one of `authorities` through the other presented
+/// certificates. Authorities do not have to be self-signed.
 ///
 /// # Errors
 /// See [`EkCertificateError`].

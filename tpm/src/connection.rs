@@ -1,7 +1,7 @@
 //! A blocking connection to a TPM.
 //!
-//! Every handle that a command returns is flushed when the connection is dropped. A TPM may have only three object
-//! slots, and only the kernel's resource manager frees them automatically.
+//! Every handle returned by a command is flushed when the connection is dropped. A TPM may have as few as three object
+//! slots, and they are freed automatically only when the kernel's resource manager is used.
 
 use std::io::{self, Read as _, Write as _};
 
@@ -17,7 +17,7 @@ use tpm2_protocol::{TpmMarshal, TpmResult, TpmUnmarshal as _, TpmWriter};
 
 use crate::error::TpmError;
 
-/// The maximum number of times that a command is sent while the TPM requests a retry.
+/// Maximum number of attempts for a command when the TPM keeps requesting a retry.
 const ATTEMPTS_MAX: usize = 8;
 
 pub(crate) struct Connection {
@@ -46,7 +46,7 @@ impl Connection {
         let mut attempts = 1;
         loop {
             let response = self.exchange(writer.as_bytes()).map_err(|error| {
-                // Flushing over a broken connection would only wait for more timeouts.
+                // Skip flushing, because on a broken connection it would only cause more timeouts.
                 self.handles.clear();
                 TpmError::Io(error)
             })?;
@@ -65,7 +65,7 @@ impl Connection {
 
     fn exchange(&mut self, command: &[u8]) -> io::Result<Vec<u8>> {
         self.device.write_all(command)?;
-        // Offer the whole buffer at once: older kernels discard any data left after the first read.
+        // Read the whole response in one call, because older kernels discard any data left after the first read.
         let mut response = vec![0; TPM_MAX_COMMAND_SIZE];
         let mut length = 0;
         loop {
@@ -94,13 +94,13 @@ impl Drop for Connection {
                 handles,
                 flush_handle,
             };
-            // A failure to flush one handle is no reason to leave the others.
+            // Continue with the remaining handles even if one cannot be flushed.
             let _ = self.call::<TpmFlushContextResponse>(&command, &[]);
         }
     }
 }
 
-/// Parses a TPM's response to the command that `R` belongs to.
+/// Parses a TPM response as the response type `R`.
 ///
 /// # Errors
 /// If the response is malformed, or reports a failure.

@@ -1,7 +1,8 @@
 //! The local TPM: reads its endorsement key, and decrypts challenges with it.
 //!
-//! Nothing is stored in the TPM, and no handle outlives an operation. Operations run one at a time on a blocking thread,
-//! and finish even if their caller is cancelled. No authorization counts towards a dictionary attack lockout.
+//! Nothing is stored in the TPM, and no handle outlives an operation. Operations run one at a time on a blocking
+//! thread, and run to completion even if the caller is cancelled. None of the authorizations used count towards a
+//! dictionary attack lockout.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,11 +35,13 @@ use crate::message::{Challenge, Evidence};
 /// The kernel's resource manager, which lets several programs share the TPM.
 pub const DEFAULT_DEVICE: &str = "/dev/tpmrm0";
 
-/// The NV indices whose concatenated contents are the intermediates of the EK certificate, as in Intel's firmware TPMs.
+/// The NV indices that store the EK certificate's intermediates, as used by Intel's firmware TPMs. Their contents are
+/// concatenated.
 const CHAIN_INDICES: std::ops::Range<u32> = 0x01c0_0100..0x01c0_0108;
-/// Every TPM can read this many bytes of an NV index at once.
+/// The number of bytes that every TPM can read from an NV index in one command.
 const NV_CHUNK: u16 = 512;
-/// Maximum number of bytes read from NV indices for the EK certificate, and again for its intermediates.
+/// Maximum number of bytes to read from NV indices. The limit applies separately to the EK certificate and to its
+/// intermediates.
 const NV_BYTES_MAX: usize = 8 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +70,7 @@ impl Tpm {
     /// Reads the public keys and the certificates.
     ///
     /// # Errors
-    /// If the TPM is unavailable, or does not derive the keys.
+    /// If the TPM is unavailable, or fails to derive the keys.
     pub async fn evidence(&self) -> Result<Evidence, TpmError> {
         self.run(BlockingTpm::evidence).await
     }
@@ -75,7 +78,7 @@ impl Tpm {
     /// Decrypts the secret in a challenge.
     ///
     /// # Errors
-    /// If the TPM is unavailable, or the challenge is for other keys.
+    /// If the TPM is unavailable, or the challenge was created for different keys.
     pub async fn activate(&self, challenge: Challenge) -> Result<SecretBytes, TpmError> {
         self.run(move |tpm| tpm.activate(&challenge)).await
     }
@@ -84,7 +87,7 @@ impl Tpm {
         &self,
         operation: impl FnOnce(&mut BlockingTpm) -> Result<T, TpmError> + Send + 'static,
     ) -> Result<T, TpmError> {
-        // Locking first keeps an unresponsive TPM from occupying one thread per attempt.
+        // Take the lock before spawning, so that an unresponsive TPM does not tie up one thread per attempt.
         let mut tpm = Arc::clone(&self.0).lock_owned().await;
         let result = self.1.disk.run(move || operation(&mut tpm)).await;
         result.map_err(TpmError::Io)?
@@ -95,7 +98,8 @@ impl Tpm {
 struct BlockingTpm {
     host: Host,
     settings: TpmSettings,
-    /// The EK, encrypted by the TPM. Deriving an RSA key again can take longer than a server waits for a response.
+    /// The cached EK, encrypted by the TPM. It is cached because rederiving an RSA key can take longer than the
+    /// server's response timeout.
     saved_key: Option<(TpmsContext, EndorsementKey)>,
 }
 
@@ -299,7 +303,8 @@ fn read_certificates(tpm: &mut Connection, key_type: KeyType) -> Result<Vec<Vec<
     Ok(all.take(CERTIFICATES_MAX).map(<[u8]>::to_vec).collect())
 }
 
-/// Returns `None` if the index is missing or unreadable, because an enrolled hash must work without a certificate.
+/// Returns `None` if the index is missing or unreadable, because a TPM enrolled by its key hash must be usable without
+/// a certificate.
 fn read_index(tpm: &mut Connection, index: u32) -> Result<Option<Vec<u8>>, TpmError> {
     let index = TpmHandle::from(index);
     let public = tpm.call(&TpmNvReadPublicCommand { handles: [index] }, &[]);
@@ -311,7 +316,7 @@ fn read_index(tpm: &mut Connection, index: u32) -> Result<Option<Vec<u8>>, TpmEr
     if usize::from(size) > NV_BYTES_MAX {
         return Ok(None);
     }
-    // Without NO_DA, a wrong password for the index would count towards a lockout. One for the owner never does.
+    // Without NO_DA, a wrong password for the index would count towards a lockout. A wrong owner password never counts.
     let is_open = public.attributes.contains(TpmaNv::AUTHREAD | TpmaNv::NO_DA);
     let authority = if is_open { index } else { handle(TpmRh::Owner) };
     let mut content = Vec::new();

@@ -1,4 +1,4 @@
-//! Failures of the local TPM, each with a next step.
+//! Errors from the local TPM, each with a suggested next step.
 
 use std::io;
 use std::path::PathBuf;

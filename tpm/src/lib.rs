@@ -1,7 +1,7 @@
 //! Node attestation by TPM 2.0 endorsement key (EK), for agents and servers.
 //!
-//! The agent sends [`Evidence`]. The server encrypts a secret for the EK as a [`Challenge`], which only that [`Tpm`] can
-//! decrypt. The server needs no TPM.
+//! The agent sends [`Evidence`]. The server responds with a [`Challenge`] containing a secret encrypted to the EK,
+//! which only the agent's [`Tpm`] can decrypt. The server does not need a TPM.
 
 #![allow(
     missing_docs,
@@ -24,5 +24,5 @@ pub use self::error::TpmError;
 pub use self::key::{AttestationKey, EndorsementKey, KeyType};
 pub use self::message::{Challenge, Evidence, Malformed};
 
-/// The name of the attestation method, the same as that of the SPIRE plugin `spire-tpm-plugin`.
+/// The name of the attestation method. It matches the name used by the SPIRE plugin `spire-tpm-plugin`.
 pub const METHOD: &str = "tpm";

@@ -1,4 +1,4 @@
-//! The messages of an attestation: JSON objects with bytes in base64.
+//! The attestation messages. They are JSON objects with base64-encoded binary fields.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +21,7 @@ pub struct Malformed(pub &'static str);
 pub struct Evidence {
     pub endorsement_key: EndorsementKey,
     pub attestation_key: AttestationKey,
-    /// The EK certificate, followed by the intermediates that the TPM stores. Empty if it has no certificate.
+    /// The EK certificate, followed by any intermediates stored in the TPM. Empty if the TPM has no certificate.
     pub certificates: Vec<Vec<u8>>,
 }
 
@@ -64,7 +64,7 @@ impl Evidence {
 pub struct Challenge {
     /// The encrypted secret and its HMAC.
     pub(crate) credential: Vec<u8>,
-    /// The seed of the credential's keys, encrypted for the EK.
+    /// The seed from which the credential's keys are derived, encrypted to the EK.
     pub(crate) seed: Vec<u8>,
 }
 

@@ -1,7 +1,8 @@
 //! The witness's HTTP service (C2SP tlog-witness).
 //!
-//! Verifying, storing (`witness_store`) and cosigning a checkpoint is one atomic step per log, which completes even if
-//! the client disconnects. Concurrent requests can therefore never get two histories of a log cosigned.
+//! A checkpoint is verified, stored (`witness_store`) and cosigned in one atomic step per log, which completes even if
+//! the client disconnects. Concurrent requests therefore cannot cause the witness to cosign two conflicting histories
+//! of a log.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -47,7 +48,7 @@ struct WitnessedLog {
     keys: Vec<NoteVerifier>,
     /// The last cosigned checkpoint. This lock also guards writes to its file.
     last: Mutex<Option<Checkpoint>>,
-    /// Whether reaching the limit on saved fork evidence has been logged.
+    /// Whether a message has already been logged about reaching the limit on saved fork evidence.
     is_full: AtomicBool,
 }
 
@@ -131,7 +132,7 @@ impl CosignerService {
             .with_state(self)
     }
 
-    /// Cosigns or rejects a checkpoint. Blocks until it is stored.
+    /// Cosigns or rejects a checkpoint. Blocks until the checkpoint is stored.
     fn decide(&self, body: &str) -> CosignerResponse {
         let request: AddCheckpoint = match body.parse() {
             Ok(request) => request,
@@ -180,8 +181,9 @@ impl CosignerService {
         CosignerResponse::text(StatusCode::OK, lines.join("\n"))
     }
 
-    /// Saves evidence of a split log history. One fork is conclusive. A failed consistency proof is not, because anyone
-    /// can send a bad proof with a genuine checkpoint, so each such checkpoint is saved, up to a limit.
+    /// Saves evidence of a split log history. A single fork is conclusive. A failed consistency proof is inconclusive,
+    /// because anyone can send a bad proof with a genuine checkpoint, so all affected checkpoints are saved, up to a
+    /// limit.
     fn keep_sign(
         &self,
         request: &AddCheckpoint,
@@ -195,7 +197,7 @@ impl CosignerService {
             CosignRefusal::NotProved(_) => EvidenceKind::ConsistencyUnproven,
             _ => return,
         };
-        // A superfluous proof for the current checkpoint is not evidence.
+        // An unnecessary proof submitted with the current checkpoint is not evidence of a fork.
         let shown = request.unverified_checkpoint();
         let Some(shown) = shown.filter(|shown| last != Some(shown)) else {
             return;

@@ -1,7 +1,7 @@
 //! A witness, which cosigns the checkpoints of other clusters' audit logs after verifying that they are append-only.
 //!
-//! Only one process may use a directory, because two with different checkpoints could cosign conflicting histories. See
-//! `witness_store` for the state and `cosigner` for the protocol.
+//! A directory must be used by only one process, because two processes with different checkpoints could cosign
+//! conflicting histories. See `witness_store` for the state and `cosigner` for the protocol.
 
 mod cosigner;
 mod server;

@@ -49,8 +49,8 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Locks `directory`, loads or generates the key, binds `listen`, and sets up the process's logging and signals.
-    /// `log_keys` has the public keys of the logs to witness.
+    /// Locks `directory`, loads or generates the key, binds `listen`, and sets up logging and signal handling.
+    /// `log_keys` contains the public keys of the logs to witness.
     pub async fn open(
         directory: &Path,
         listen: &str,
@@ -123,7 +123,7 @@ async fn serve(
     ended
 }
 
-/// Groups keys by log. A log may have several during key rotation.
+/// Groups keys by log. A log may have several keys during key rotation.
 fn keys_by_log(given: &[String]) -> Result<BTreeMap<String, Vec<NoteVerifier>>, Failure> {
     let mut logs: BTreeMap<String, Vec<NoteVerifier>> = BTreeMap::new();
     for vkey in given {

@@ -1,7 +1,7 @@
 //! Stores the witness's key and the last checkpoint that it cosigned for each log.
 //!
-//! A checkpoint is durable before its cosignature is returned. A corrupt file is never treated as missing, since that
-//! would let a log restart its history.
+//! A checkpoint is persisted before its cosignature is returned. A corrupt file is never treated as missing, since that
+//! would allow a log to restart its history.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,7 @@ pub struct WitnessStore {
     _lock: Box<dyn DiskLock>,
 }
 
-/// Returns the hexadecimal SHA-256 hash that stands for a log's name in paths.
+/// Returns the hex-encoded SHA-256 hash that is used in place of a log's name in paths.
 pub fn log_name_hash(log: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, log.as_bytes()))
 }
@@ -191,7 +191,7 @@ impl WitnessStore {
         let text = cosigned.to_string();
         self.disk
             .write_atomic(&path, text.as_bytes(), MODE_SECRET)?;
-        // An earlier bad proof for this checkpoint is no longer evidence.
+        // Now that the checkpoint is cosigned, discard any evidence saved for an earlier failed proof.
         let unproved = self.unproved(checkpoint);
         if matches!(self.disk.exists(&unproved), Ok(true))
             && let Err(error) = self.disk.remove_file(&unproved)

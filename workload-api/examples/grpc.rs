@@ -1,9 +1,9 @@
 //! gRPC between two mutually authenticated workloads, with tonic: `web` serves health checks, and
 //! `orders` calls it.
 //!
-//! Both run from this executable, so they select their identities by hint. Start
-//! `mintmark dev --trust-domain demo.test` and paste the line that it prints; then, for `web` and
-//! for `orders`:
+//! Both workloads run from this executable, so they select their identities by hint. Start
+//! `mintmark dev --trust-domain demo.test` and paste the line that it prints. Then run the following for both `web` and
+//! `orders`:
 //!
 //! ```sh
 //! mintmark entry create --parent-id spiffe://demo.test/node/dev --spiffe-id spiffe://demo.test/web \

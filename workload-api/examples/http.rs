@@ -1,9 +1,9 @@
 //! HTTP between two mutually authenticated workloads: `web` serves with axum, and `orders` calls it
 //! with reqwest.
 //!
-//! Both run from this executable, so they select their identities by hint. Start
-//! `mintmark dev --trust-domain demo.test` and paste the line that it prints; then, for `web` and
-//! for `orders`:
+//! Both workloads run from this executable, so they select their identities by hint. Start
+//! `mintmark dev --trust-domain demo.test` and paste the line that it prints. Then run the following for both `web` and
+//! `orders`:
 //!
 //! ```sh
 //! mintmark entry create --parent-id spiffe://demo.test/node/dev --spiffe-id spiffe://demo.test/web \
@@ -70,7 +70,7 @@ impl Connected<IncomingStream<'_, Clients>> for Client {
     }
 }
 
-/// The listener as axum wants it. The address of a client is its SPIFFE ID.
+/// Adapts the listener for axum, using each client's SPIFFE ID as its address.
 struct Clients(Listener);
 
 impl AxumListener for Clients {

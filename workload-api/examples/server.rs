@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // Says who is refused, and why the agent gives nothing.
+    // Logs rejected peers, and the reason if the agent provides no SVID.
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .init();

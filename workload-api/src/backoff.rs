@@ -1,9 +1,9 @@
 //! Backoff for reconnecting to the agent (Workload Endpoint, section 6, and decisions ).
 //!
-//! The schedule is a pure function of the error, the number of earlier failures and a jitter seed, which the caller
-//! draws once per delay. The first reconnect is immediate; later delays are at least half of their step.
-//! PermissionDenied has its own schedule, which waits at least one second and by default longer than for other
-//! failures.
+//! The schedule is a pure function of the error, the number of previous failures and a jitter seed, which the caller
+//! generates for each delay. The first reconnect is immediate, and jitter reduces later delays by at most half.
+//! PermissionDenied uses a separate schedule with a minimum delay of one second. By default, its delays are longer than
+//! those for other failures.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl RetrySchedule {
         }
     }
 
-    /// Records how long a stream was up between its first update and its end.
+    /// Records how long a stream stayed up after its first update.
     pub(crate) fn record_stream_lifetime(&mut self, lifetime: Duration) {
         if lifetime >= STEADY {
             self.failures = 0;

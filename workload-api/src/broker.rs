@@ -61,8 +61,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Creates a broker that authenticates with `own_svid_source` and trusts only `allowed_agents`. Without that
-    /// restriction, any process listening at the address could hand out its own identities.
+    /// Creates a broker that authenticates with `own_svid_source` and trusts only `allowed_agents`. Without this
+    /// restriction, any process listening at the address could serve identities of its choosing.
     ///
     /// If `address` is `None`, it is read from `SPIFFE_BROKER_SOCKET`.
     ///
@@ -114,7 +114,7 @@ impl Broker {
         ))
     }
 
-    /// Waits until the broker's SVID differs from the one that was last rejected (Broker Endpoint, section 6).
+    /// Waits until the broker has an SVID other than the most recently rejected SVID (Broker Endpoint, section 6).
     async fn acceptable_svid(&self) -> PresentedSvid {
         let mut changes = self.own_svid_source.watch();
         loop {
@@ -178,7 +178,8 @@ async fn secure<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     config: Arc<ClientConfig>,
 ) -> io::Result<TokioIo<TlsStream<S>>> {
-    // rustls requires a server name. This one is neither sent nor checked: the peer is verified by its SPIFFE ID.
+    // rustls requires a server name, but this name is neither sent nor checked. The peer is verified by its SPIFFE ID
+    // instead.
     let name = ServerName::from(std::net::IpAddr::from([127, 0, 0, 1]));
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(stream))

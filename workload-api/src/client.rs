@@ -36,7 +36,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBES: u32 = 3;
-/// Timeout for unary calls. Streams have none, because an agent sends nothing until it has issued the identity.
+/// Timeout for unary calls. Streams have no timeout, because an agent sends nothing until it has issued the identity.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum length of a hint in bytes (Workload API, section 8).
 const HINT_MAX: usize = 1_024;
@@ -133,7 +133,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error
         }
         Endpoint::Unix(path) => {
             let path = path.clone();
-            // The URI's authority is unused: the connector has the socket path.
+            // The URI's authority is unused, because the connector already has the socket path.
             tonic::transport::Endpoint::from_static("http://localhost")
                 .connect_timeout(CONNECT_LIMIT)
                 .connect_with_connector(tower::service_fn(move |_: Uri| {

@@ -1,7 +1,7 @@
 //! The transport that a source uses to reach the agent.
 //!
-//! [`Endpoint`] is the usual [`Connector`]; simulators and tests can supply their own. Each call opens a new
-//! connection, so a broken one is never reused.
+//! [`Endpoint`] is the standard [`Connector`], and simulators and tests can supply custom implementations. Each call
+//! opens a new connection, so a broken connection is never reused.
 
 use std::fmt;
 use std::pin::Pin;

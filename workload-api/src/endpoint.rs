@@ -1,7 +1,7 @@
 //! The address of a Workload API (SPIFFE Workload Endpoint, section 4).
 //!
-//! Parsing is strict. Anything that the specification does not allow is rejected with a reason, because a guessed
-//! socket could belong to another process.
+//! Parsing is strict. Any address that the specification does not allow is rejected with an explanation, because
+//! guessing could select a socket that belongs to another process.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -66,7 +66,7 @@ pub enum EndpointError {
     /// The Broker API's environment variable is not valid UTF-8.
     #[error("{BROKER_VARIABLE} is not valid UTF-8")]
     BrokerNotUnicode,
-    /// A Broker API's `tcp` address is not a host and a port.
+    /// The Broker API's `tcp` address does not consist of a host and a port.
     #[error(
         "a tcp address for the Broker API must be a host and a port, such as tcp://agent.example.org:8443"
     )]
@@ -76,7 +76,7 @@ pub enum EndpointError {
         "a process ID cannot be used with a remote agent: use the agent's socket, or reference the pod"
     )]
     OtherMachine,
-    /// A `tcp` address is not an IP address and a port.
+    /// A `tcp` address does not consist of an IP address and a port.
     #[error("a tcp address must be an IP address and a port, such as tcp://127.0.0.1:8000")]
     Tcp,
 }

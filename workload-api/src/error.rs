@@ -37,7 +37,8 @@ pub enum ClientError {
         /// The rejected address.
         endpoint: String,
     },
-    /// The agent has no identity for this process, but may have one later. Discard cached SVIDs and retry with backoff.
+    /// The agent currently has no identity for this process, but this may change. Discard cached SVIDs and retry with
+    /// backoff.
     #[error("the agent has no identity for this process: {0}")]
     NoIdentity(String),
     /// The workload that a [broker](crate::broker) acts for has exited or never existed. Discard its SVIDs and do not
@@ -135,7 +136,7 @@ pub enum SourceError {
     /// The agent rejected the request or does not support it. The source has stopped, because retrying would not help.
     #[error("the agent rejected the request")]
     Refused(#[source] Arc<ClientError>),
-    /// The agent did not send a usable first value in time.
+    /// The agent did not send a usable initial response before the timeout.
     #[error("no usable response from the agent within {waited:?}")]
     NotReady {
         /// How long the source waited.
@@ -144,8 +145,8 @@ pub enum SourceError {
         #[source]
         last: Option<Arc<ClientError>>,
     },
-    /// The agent reports that this process no longer has an identity. The source keeps retrying in case it gets one
-    /// again.
+    /// The agent reports that this process no longer has an identity. The source keeps retrying in case the identity is
+    /// restored.
     #[error("the agent withdrew the identity of this process")]
     Withdrawn(#[source] Arc<ClientError>),
     /// The cached SVID has expired without a replacement, because the agent is unavailable or cannot renew it.

@@ -5,8 +5,8 @@
 //! [`X509Source`] and [`JwtSource`] provide identities. [`MutualTls`] opens connections and builds rustls
 //! configurations for HTTP and gRPC libraries. At a lower level, [`client`] makes individual calls to the agent,
 //! [`source`] caches its latest responses, [`authorization`] attaches tokens to requests, and [`broker`] fetches
-//! identities for other workloads. The `testing` feature enables the module of the same name, which has a fake agent
-//! for your tests.
+//! identities for other workloads. The `testing` feature enables the module of the same name, which provides a fake
+//! agent for your tests.
 //!
 //! Everything that the crate returns has been validated. It uses tokio's timers, so it works with a paused clock, and
 //! its tasks stop with the source or listener that started them. The rules for TLS with SVIDs are implemented in

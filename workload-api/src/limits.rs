@@ -1,11 +1,12 @@
-//! Limits on how much data an agent can make an application hold.
+//! Limits on how much data an application accepts from an agent.
 //!
 //! An update that exceeds a limit is discarded entirely, never applied in part. The client separately limits the size
 //! of a message before decoding it.
 
 use crate::error::ClientError;
 
-/// Limits for one update. The defaults are far above the needs of any workload, yet low enough to be harmless.
+/// Limits for a single update. The defaults are far higher than any workload needs, but low enough to prevent excessive
+/// memory use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of identities.

@@ -1,8 +1,8 @@
-//! Mutual TLS in which both sides present an SVID and accept only the peers that they list.
+//! Mutual TLS in which both sides present an SVID and accept only explicitly allowed peers.
 //!
 //! [`MutualTls`] listens, connects and builds configurations for other libraries. Every handshake uses the latest SVID
-//! and bundles, so rotation needs no action. Only TLS 1.3 is enabled, without session resumption. The verification
-//! rules are in `mintmark_identity::tls`.
+//! and bundles, so rotation is handled automatically. Only TLS 1.3 is enabled, without session resumption. The
+//! verification rules are in `mintmark_identity::tls`.
 #![expect(
     clippy::disallowed_types,
     reason = "applications link this crate without our runtime"
@@ -165,7 +165,8 @@ impl MutualTls {
 async fn open(address: impl ToSocketAddrs, config: ClientConfig) -> io::Result<Connection> {
     let tcp = dial(address).await?;
     tcp.set_nodelay(true)?;
-    // rustls requires a server name. This one is neither sent nor checked: the peer is verified by its SPIFFE ID.
+    // rustls requires a server name, but this name is neither sent nor checked. The peer is verified by its SPIFFE ID
+    // instead.
     let name = ServerName::from(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let stream = TlsConnector::from(Arc::new(config))
         .connect(name, tcp)
@@ -192,7 +193,7 @@ async fn dial(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     TcpStream::connect(last).await
 }
 
-/// Logs rejected peers, because the errors of libraries that use our configurations do not identify them.
+/// Logs rejected peers, because libraries that use these configurations do not identify the peer in their errors.
 fn log_refusal(peers: &AllowedPeers) -> impl Fn(&SpiffeId) + Send + Sync + 'static {
     let peers = peers.clone();
     move |id| tracing::warn!(peer = %id, admitted = %peers, "rejected a peer whose identity is valid but not authorized")

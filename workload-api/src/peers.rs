@@ -1,7 +1,7 @@
 //! The allowlist of peers for a connection.
 //!
-//! [`AllowedPeers`] denies by default, and allows a whole trust domain only when told to explicitly. It is consulted after the
-//! peer's certificate has been verified.
+//! [`AllowedPeers`] denies all peers by default, and allows a whole trust domain only if explicitly configured to. It
+//! is consulted after the peer's certificate has been verified.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -45,7 +45,7 @@ pub struct Settings {
     pub limits: Limits,
     /// The backoff between reconnects.
     pub retry: RetryPolicy,
-    /// How long starting waits for the first value; `None` waits indefinitely.
+    /// How long to wait for the first value at startup; `None` waits indefinitely.
     pub first_value: Option<Duration>,
     /// The runtime for the source's task; `None` uses the current runtime.
     pub runtime: Option<Handle>,
@@ -266,7 +266,7 @@ impl<T: PartialEq + Send + Sync + fmt::Debug + 'static> SourceTask<T> {
 
 /// A subscription to a source's events, starting with its current value.
 ///
-/// It is level-triggered: a lagging watcher sees the latest value and skips the ones in between.
+/// The subscription is level-triggered: a lagging watcher sees the latest value and skips intermediate values.
 #[derive(Debug)]
 pub struct Watch<T> {
     held: watch::Receiver<SourceState<T>>,

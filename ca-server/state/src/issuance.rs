@@ -1,8 +1,8 @@
 //! Accepts or denies each intent to sign an SVID, and records its serial number and the authority's last use.
 //!
-//! - The subject of an accepted intent comes from the replicated state.
-//! - Every intent that is not stale appends exactly one audit leaf.
-//! - The intents of a batch are decided in order, so each sees the effects of the earlier ones.
+//! - The subject of an accepted intent is taken from the replicated state.
+//! - Every intent appends exactly one audit event, unless it is stale.
+//! - The intents in a batch are processed in order, so each intent sees the effects of the preceding ones.
 //!
 //! `mintmark-signer` signs the accepted intents.
 
@@ -31,7 +31,8 @@ use crate::core::format::{FORMAT_PARENT_EXPIRY, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::exchange::delegations::DELEGATED_TOKEN_TTL_MAX;
 
-/// Intents of one command. Batches close at 256; an agent's request may bring 500.
+/// Maximum number of intents per command. Batches are closed at 256 intents, but a single agent request may contain
+/// 500.
 pub const INTENT_BATCH_MAX: usize = 1_024;
 
 /// Length of a serial number in bytes: 128 random bits.
@@ -80,8 +81,8 @@ enum AgentSvidChange {
     None,
     /// First SVID after attestation, for the attested key.
     First(SpiffeId),
-    /// A later one: it counts once the agent is seen with it. `promote` says
-    /// that the agent was just seen with the one that was pending.
+    /// A subsequent SVID, which becomes current once the agent presents it. `promote` is true if the agent has just
+    /// presented the previously pending SVID.
     Next { agent: SpiffeId, promote: bool },
 }
 
@@ -128,7 +129,7 @@ impl State {
                     ..ItemResult::default()
                 }
             }
-            // Every agent asks for all of its SVIDs again and again: leaves of that would fill the log.
+            // Do not audit these denials. Every agent keeps retrying all of its SVIDs, which would flood the log.
             Err(refused) if refused.code == Refusal::Unwitnessed => refused.into_item_result(0),
             Err(refused) => {
                 let leaf_index = self.append_denial(context, leaf, &refused);
@@ -153,7 +154,8 @@ impl State {
         let subjected = match subject {
             Subject::Entry(subject) => self.entry_subject(context.now, intent, subject, &spiffe_id),
             Subject::Agent(subject) => self.agent_subject(context.now, intent, subject, &spiffe_id),
-            // Without it nobody could reach a server and change anything.
+            // Server SVIDs are exempt from the witness check, because the servers would otherwise be unreachable and no
+            // changes could be made.
             Subject::Server(subject) => self.server_subject(intent, *subject, &spiffe_id),
             Subject::AdminMint(_) => {
                 let minted = self.mint_subject(context, intent, &spiffe_id);
@@ -220,7 +222,8 @@ impl State {
                 subject.revision,
             ));
         }
-        // Before that format replicas of an older build decide too.
+        // Enforce parent expiry only from this format onwards, because replicas running an older build must reach the
+        // same decision.
         let links_end = self.format_version() >= FORMAT_PARENT_EXPIRY;
         if !self.is_entry_under_agent(&agent, entry, links_end.then_some(now)) {
             let detail = format!("entry {id} is not under {agent}");
@@ -268,8 +271,8 @@ impl State {
             ))
         };
         let handover = if presented.is_empty() {
-            // Right after an attestation or a resume, which cleared the serials
-            // and recorded the keys that the new SVID may have.
+            // This case occurs immediately after an attestation or a resume, which clears the serials and records the
+            // keys allowed for the new SVID.
             if !record.current_serial.is_empty() || !record.pending_serial.is_empty() {
                 return refuse("renewal requires the current SVID");
             }
@@ -347,8 +350,8 @@ impl State {
         })
     }
 
-    /// The authority has to be the active one of its kind, untainted, and
-    /// outlast the SVID.
+    /// Checks that the authority is the active authority of its kind, is not tainted, and does not expire before the
+    /// SVID.
     fn check_authority(&self, now: Timestamp, intent: &Intent) -> Decision<()> {
         let refuse = |detail: &str| Err(CommandRefusal::new(Refusal::Authority, detail));
         let Some(authority) = self.authorities.get(&intent.authority_id) else {
@@ -412,7 +415,7 @@ impl State {
         record.last_issued_at_ms = now.unix_millis();
     }
 
-    /// The entry behind an intent for a token that was exchanged.
+    /// Returns the entry for a token exchange intent.
     fn entry_of_token_intent(&self, intent: &Intent) -> Option<&RegistrationEntry> {
         let Some(Subject::Token(subject)) = &intent.subject else {
             return None;
@@ -479,9 +482,9 @@ impl State {
     }
 }
 
-/// Who may ask for what. A server batches what its callers asked for; alone, an
-/// agent asks for itself, nobody for the agent that just attested, and only an
-/// operator mints.
+/// Checks that the actor may request this SVID. A server may submit batches on behalf of its callers. Otherwise, an
+/// agent may make requests only for itself, an unauthenticated caller may request the SVID of a newly attested agent,
+/// and only an operator may mint SVIDs.
 fn check_actor(context: &ApplyContext<'_>, intent: &Intent, subject: &Subject) -> Decision<()> {
     let actor = context.actor;
     let allowed = match (actor.kind(), subject) {
@@ -558,9 +561,9 @@ fn authority_kind(kind: Kind) -> Option<AuthorityKind> {
     }
 }
 
-/// The issuing server sets the validity by its own clock: the time of issue has
-/// to be near command time, and the lifetime counted from it within policy.
-/// Tokens carry no notBefore, so theirs may be backdated or not.
+/// Checks the validity period, which the issuing server sets using its own clock. The issue time must be close to the
+/// command time, and the lifetime measured from it must be within policy. Tokens have no notBefore, so backdating is
+/// optional for them.
 fn check_clock(now: Timestamp, intent: &Intent, ttl_max: std::time::Duration) -> Decision<()> {
     let backdate = millis(SVID_BACKDATE);
     let (now, skew) = (

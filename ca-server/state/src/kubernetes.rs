@@ -1,12 +1,12 @@
 //! Confines each connected Kubernetes cluster to its assignment.
 //!
-//! - Its custom resources change only its own entries and federations, within the assignment.
-//! - Its nodes obtain no identity outside the assignment, whichever entries they match. The cluster's admin controls
-//!   their selectors, so matching an entry proves nothing.
-//! - An entry that is no longer allowed issues nothing, even before the leader has deleted it.
+//! - A cluster's custom resources can change only its own entries and federations, and only within its assignment.
+//! - A cluster's nodes cannot obtain identities outside its assignment, regardless of which entries they match. The
+//!   cluster's admin controls the nodes' selectors, so a matching entry is not sufficient authorization.
+//! - No SVIDs are issued for an entry that is no longer allowed, even if the leader has not deleted it yet.
 //!
-//! A cluster without a record is one from the servers' configuration file, and is not confined. A deleted cluster
-//! therefore keeps a record.
+//! A cluster that has no record is assumed to be defined in the servers' configuration file, and is not confined. For
+//! this reason, the record of a deleted cluster is retained.
 
 mod commands;
 
@@ -30,18 +30,18 @@ use crate::governance::rights::ENTRIES_MAX_FOR_SCOPED_ROLES;
 pub(crate) type ConnectedClusters = BTreeMap<String, ConnectedCluster>;
 
 impl State {
-    /// Returns the record of a Kubernetes cluster, which may be deleted.
+    /// Returns the record of a Kubernetes cluster, even if the cluster has been deleted.
     #[must_use]
     pub fn connected_cluster(&self, name: &str) -> Option<&ConnectedCluster> {
         self.kubernetes.get(name)
     }
 
-    /// Iterates over the records of Kubernetes clusters by name, including deleted ones.
+    /// Iterates over the records of all Kubernetes clusters in name order, including deleted clusters.
     pub fn connected_clusters(&self) -> impl Iterator<Item = &ConnectedCluster> + Clone {
         self.kubernetes.values()
     }
 
-    /// Returns the actor with which a server relays the custom resources of a cluster.
+    /// Returns the actor that a server uses when relaying a cluster's custom resources.
     #[must_use]
     pub fn resource_actor(&self, server: Actor, cluster: &str, allow_roles: bool) -> Actor {
         let mut actor = self.limited_actor(server, Source::Kubernetes, allow_roles);
@@ -51,7 +51,8 @@ impl State {
         actor
     }
 
-    /// Checks that a resource of `cluster` may create this entry, or update `existing` to it, as `apply()` does.
+    /// Checks that a resource in `cluster` may create this entry, or replace `existing` with it. `apply()` performs the
+    /// same check.
     ///
     /// # Errors
     /// The message for the user.
@@ -67,7 +68,7 @@ impl State {
         self.check_limited_entry(Source::Kubernetes, allow_roles, entry, existing)
     }
 
-    /// Checks that a resource of `cluster` may federate with a trust domain, as `apply()` does.
+    /// Checks that a resource in `cluster` may federate with a trust domain. `apply()` performs the same check.
     ///
     /// # Errors
     /// The message for the user.
@@ -88,7 +89,7 @@ impl State {
             return Ok(());
         };
         cluster.check_entry(entry)?;
-        // `allow_roles` does not apply: a role would let the cluster change its own assignment.
+        // `allow_roles` does not apply here, because a role would allow the cluster to change its own assignment.
         if self.leads_to_role(&entry.spiffe_id) {
             let refusal = CommandRefusal::cluster_gets_no_role(&entry.spiffe_id, cluster.name());
             return Err(refusal);
@@ -106,7 +107,8 @@ impl State {
         cluster.map_or(Ok(()), |cluster| cluster.check_owns_entry(id))
     }
 
-    /// The rules of federations then keep a manager away from those that it did not create.
+    /// Checks a connected cluster's federation changes. The general federation rules then prevent a manager from
+    /// modifying federations that it did not create.
     pub(crate) fn check_confined_federation(&self, actor: &Actor, body: &Body) -> Decision<()> {
         let Some(cluster) = self.connected_cluster(&actor.kubernetes_cluster) else {
             return Ok(());
@@ -128,13 +130,13 @@ impl State {
         }
     }
 
-    /// Returns false if the assignment of a Kubernetes cluster denies this entry to the agent's node.
+    /// Returns false if a Kubernetes cluster's assignment prevents the agent's node from using this entry.
     #[must_use]
     pub fn assignments_allow(&self, agent: &SpiffeId, entry: &RegistrationEntry) -> bool {
         self.check_assignments(agent, entry).is_ok()
     }
 
-    /// Checks that no assignment keeps this agent's node from obtaining the entry's SVIDs and secrets.
+    /// Checks that no assignment prevents this agent's node from obtaining the entry's SVIDs and secrets.
     pub(crate) fn check_assignments(
         &self,
         agent: &SpiffeId,
@@ -143,7 +145,8 @@ impl State {
         let manager = cluster_of_entry(&entry.id);
         if let Some(manager) = manager.and_then(|name| self.connected_cluster(name)) {
             manager.check_entry(entry)?;
-            // Under a shared parent, it could otherwise become the default identity of another cluster's pods.
+            // Without this check, an entry under a shared parent could become the default identity of another cluster's
+            // pods.
             if cluster_of_agent(agent) != Some(manager.name()) {
                 return Err(CommandRefusal::parent_not_of_cluster(agent, manager.name()));
             }
@@ -151,7 +154,7 @@ impl State {
         let Some(cluster) = self.connected_cluster_of(agent) else {
             return Ok(());
         };
-        // Clusters may share identities, but not each other's DNS names and secrets.
+        // Clusters may share identities, but must not obtain each other's DNS names or secrets.
         if manager.is_some() {
             cluster.check_owns_entry(&entry.id)?;
         }

@@ -1,12 +1,13 @@
-//! The replicated state of a trust domain, and the only code that changes it.
+//! The replicated state of a trust domain. The state can be modified only through this crate.
 //!
-//! - [`State::apply`] is deterministic: it uses no clock, randomness, I/O or private key, so equal commands give equal
-//!   states on every server.
+//! - [`State::apply`] is deterministic. It does not use clocks, randomness, I/O or private keys, so the same commands
+//!   produce the same state on every server.
 //! - Command time never decreases.
-//! - Every audited decision appends a leaf to the tree whose size and root are part of the state.
+//! - Every audited decision appends a leaf to the audit log's Merkle tree. The tree's size and root hash are part of
+//!   the state.
 //!
-//! `core` holds what all commands share, and every other module is one feature. `mintmark-consensus` orders and stores
-//! the commands.
+//! `core` contains the code shared by all commands, and each of the other modules implements one feature. Commands are
+//! ordered and stored by `mintmark-consensus`.
 
 mod agents;
 mod audit;
@@ -129,10 +130,9 @@ use core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 pub struct ApplyOutcome {
     /// What the proposer learns.
     pub result: CommandResult,
-    /// Canonical bytes of the leaves that were appended, in order; their hashes
-    /// are in the tree already.
+    /// The canonical encoding of each appended leaf, in order. Their hashes have already been added to the tree.
     pub leaves: Vec<Vec<u8>>,
-    /// Index of the first of them: the size of the tree before.
+    /// Index of the first appended leaf, which equals the size of the tree before the command.
     pub first_leaf_index: u64,
     /// What changed, in order.
     pub events: Vec<Event>,
@@ -174,12 +174,12 @@ pub struct State {
     svid_prefixes: governance::privilege::SvidPrefixes,
     federation: federation::FederatedDomains,
     kubernetes: kubernetes::ConnectedClusters,
-    /// Memory of this process, not part of the state: a server that starts from
-    /// a snapshot has none, and its agents get everything again.
+    /// Recent events. They are local to this process and not part of the replicated state. A server that starts from a
+    /// snapshot has no events, so its agents receive a full resync.
     events: History<Event>,
     /// Local to this process, like `events`.
     change_log: ChangeLog,
-    /// One for the start of `events`, and one for each command that added to them. Local to this process.
+    /// One fingerprint for the start of `events`, plus one for each command that added events. Local to this process.
     fingerprints: History<u64>,
 }
 
@@ -226,11 +226,11 @@ impl State {
         Self::default()
     }
 
-    /// Applies the command at this Raft log index. Several commands may share
-    /// an index; they are applied in order, each as if it stood alone.
+    /// Applies the command at this Raft log index. Several commands may share an index, in which case they are applied
+    /// independently and in order.
     ///
-    /// Ask [`is_known_command`] first: a command that this build does not know is
-    /// refused here, while a newer build may apply it.
+    /// Call [`is_known_command`] first. This method rejects commands that this build does not recognize, but a newer
+    /// build might apply them.
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyOutcome {
         self.skip_log_entry(index);
         self.now = self.now.max(Timestamp::from_unix_millis(command.time_ms));
@@ -298,7 +298,7 @@ impl State {
         self.fingerprints.push(position, u64::from_be_bytes(prefix));
     }
 
-    /// Takes note of a log entry that holds no command.
+    /// Records a log entry that does not contain a command.
     pub fn skip_log_entry(&mut self, index: u64) {
         self.applied_index = self.applied_index.max(index);
     }
@@ -333,7 +333,7 @@ impl State {
             Err(refused) => (None, Err(refused)),
         };
         let result = decided.unwrap_or_else(|refused| {
-            // Before there is a cluster there is no log that could show it.
+            // The denial cannot be recorded until the cluster is initialized, because there is no audit log yet.
             if self.cluster.is_some() {
                 let leaf = described(body).audit_event(context);
                 self.append_denial(context, leaf, &refused);
@@ -354,8 +354,8 @@ impl State {
         result
     }
 
-    /// The result of an earlier command with this key, or the key under which
-    /// this one's result will be remembered.
+    /// Returns the result of an earlier command with the same idempotency key, or the key under which to store this
+    /// command's result.
     fn remembered(
         &self,
         context: &ApplyContext<'_>,
@@ -372,7 +372,8 @@ impl State {
         };
         let mut hasher = Sha256::new();
         hasher.update(context.request_sha256);
-        // A repeated command is the same, also if the policy was asked again meanwhile.
+        // Exclude the policy fields, so that a retried command still matches if the policy was re-evaluated in the
+        // meantime.
         let actor = Actor {
             policy_revision: 0,
             policy_approvals: 0,
@@ -387,14 +388,15 @@ impl State {
     }
 }
 
-/// What the idempotency key of a command is good for.
+/// The outcome of looking up a command's idempotency key.
 enum IdempotencyLookup {
     Result(Box<CommandResult>),
     Key(Option<(core::idempotency::IdempotencyKey, [u8; 32])>),
 }
 
-/// Whether a retry should get this result again. What was stale is rebuilt and sent again under the same key, and what
-/// passes by itself is waited for. What was wrong by itself is wrong again, so nothing has to be stored.
+/// Returns true if the result should be stored and returned again for retries. Stale commands are rebuilt and resent
+/// under the same key, and transient rejections are retried later. An inherently invalid command would fail again, so
+/// its result does not need to be stored.
 fn is_final(result: &CommandResult, format: u32) -> bool {
     use Refusal::{ApprovalNeeded, AuthorityInUse, NotAcknowledged, NotInitialized, Stale};
     match result.refusal() {
@@ -412,8 +414,8 @@ fn is_final(result: &CommandResult, format: u32) -> bool {
     }
 }
 
-/// SHA-256 of the body as it stands in the command; nothing for a batch of
-/// intents, whose leaves have a hash of their own each.
+/// Returns the SHA-256 hash of the encoded command body. Returns zeros for a batch of intents, because the audit event
+/// of each intent has its own hash.
 fn body_sha256(body: &Body) -> [u8; 32] {
     if matches!(body, Body::IssueBatch(_)) {
         return [0; 32];
@@ -434,16 +436,17 @@ impl State {
         }
     }
 
-    /// Identifies the changes up to `position`, because a server whose disk was reverted reuses positions for others.
+    /// Returns a fingerprint of the changes up to `position`. A position alone is ambiguous, because a server whose
+    /// disk was rolled back reuses positions for different changes.
     ///
-    /// Equal fingerprints mean equal histories. The converse holds from the first event after this process loaded a
-    /// snapshot. `None` if the position is no longer remembered.
+    /// Equal fingerprints imply equal histories. The converse holds only from the first event after this process loaded
+    /// a snapshot. Returns `None` if the position is no longer retained.
     #[must_use]
     pub fn history_fingerprint(&self, position: StatePosition) -> Option<u64> {
         self.fingerprints.last_until(position).copied()
     }
 
-    /// The time of the last command, or of an earlier one that was later: it never falls.
+    /// Returns the latest timestamp of any applied command. The value never decreases.
     #[must_use]
     pub fn last_command_time(&self) -> Timestamp {
         self.now
@@ -477,7 +480,7 @@ impl State {
         self.entries.get(id)
     }
 
-    /// The same, for whoever looks at it when others have the state again.
+    /// Like `entry`, but returns a shared reference that can be used after the state lock is released.
     #[must_use]
     pub fn entry_arc(&self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         self.entries.get_arc(id)
@@ -488,7 +491,7 @@ impl State {
         self.entries.iter()
     }
 
-    /// Entries with ids above `after`: for listing page by page.
+    /// Iterates over the entries with IDs greater than `after`, for pagination.
     pub fn entries_after(
         &self,
         after: Option<&EntryId>,
@@ -523,7 +526,7 @@ impl State {
         self.entries.with_spiffe_id(id)
     }
 
-    /// Entries after this one, in the order of their SPIFFE IDs and then of their own ids.
+    /// Iterates over the entries after the given entry, ordered by SPIFFE ID and then by entry ID.
     pub fn entries_after_spiffe_id(
         &self,
         after: Option<&(SpiffeId, EntryId)>,
@@ -545,7 +548,7 @@ impl State {
         self.nodes.get(agent).map(|node| &node.record)
     }
 
-    /// Whether this agent is in good standing: attested and not banned.
+    /// Returns true if the agent is attested and not banned.
     #[must_use]
     pub fn is_active_agent(&self, agent: &SpiffeId) -> bool {
         self.nodes.get_active(agent).is_some()
@@ -556,14 +559,14 @@ impl State {
         self.nodes.iter().map(|(_, node)| &node.record)
     }
 
-    /// How many agents keep a stream to a server while they run.
+    /// Returns the number of agents that keep a stream open to a server while running.
     #[must_use]
     pub fn streaming_agent_count(&self) -> usize {
         let nodes = self.agent_records();
         nodes.filter(|node| node.streams && !node.banned).count()
     }
 
-    /// Records of agents with ids above `after`: for listing page by page.
+    /// Iterates over the agent records with IDs greater than `after`, for pagination.
     pub fn agent_records_after(
         &self,
         after: Option<&SpiffeId>,
@@ -571,7 +574,7 @@ impl State {
         self.nodes.iter_after(after)
     }
 
-    /// Join tokens that nobody has used, the nearest end first.
+    /// Iterates over the unused join tokens, earliest expiry first.
     pub fn unused_join_tokens_by_expiry(&self) -> impl Iterator<Item = &JoinToken> {
         self.tokens.unused_by_expiry()
     }
@@ -594,16 +597,16 @@ impl State {
             .filter(move |authority| authority.kind() == kind)
     }
 
-    /// Authorities of every kind, oldest first. Ids follow from random keys: work that went by them
-    /// would be done in another order on every run.
+    /// Iterates over the authorities of all kinds, oldest first. IDs are derived from random keys, so ordering by ID
+    /// would change the order of work on every run.
     pub fn all_authorities(&self) -> impl Iterator<Item = &Authority> {
         let mut all: Vec<_> = self.authorities.iter().collect();
         all.sort_by_key(|one| (one.prepared_at_ms, one.kind, &one.id));
         all.into_iter()
     }
 
-    /// The authority of this kind in state active. It may be tainted or
-    /// expired: ask `State::may_sign` before using it.
+    /// Returns the active authority of this kind. It may be tainted or expired, so check `State::may_sign` before using
+    /// it.
     #[must_use]
     pub fn active_authority(&self, kind: AuthorityKind) -> Option<&Authority> {
         self.authorities.active(kind)

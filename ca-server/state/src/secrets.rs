@@ -1,9 +1,9 @@
 //! Workload secrets: their metadata, sealed values and access control.
 //!
-//! A value is released only after an audit leaf records it, and only to a workload whose entry was granted access by an
-//! operator who manages the secret. Deleting an entry or a secret also deletes that access, so a later object with the
-//! same name inherits nothing. Each secret has one value, which cannot be substituted by another. `mintmark_signer`
-//! encrypts values, and the agent attests workloads.
+//! A value is released only after the release has been recorded in the audit log, and only to a workload whose entry
+//! was granted access by an operator who manages the secret. Deleting an entry or a secret also revokes that access, so
+//! an object later created with the same name does not inherit it. Each secret has a single value, which cannot be
+//! swapped for another. `mintmark_signer` encrypts values, and the agent attests workloads.
 
 mod commands;
 
@@ -34,9 +34,10 @@ use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// Maximum number of secrets per cluster. At the maximum value size they take 16 MiB.
+/// Maximum number of secrets per cluster. At the maximum value size, they take up 16 MiB in total.
 pub const SECRETS_MAX: usize = 1_000;
-/// Maximum number of secrets in the scopes of a tenant who creates another, so that one tenant cannot use up all.
+/// Maximum number of secrets within a tenant's scopes. This prevents a single tenant from exhausting the cluster-wide
+/// limit.
 pub const SECRETS_PER_TENANT_MAX: usize = 250;
 
 /// The metadata of all secrets.
@@ -240,7 +241,8 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Checks that the actor may give this entry's workloads the secret, which also counts as changing the entry.
+    /// Checks that the actor may grant this entry's workloads access to the secret. Granting access also counts as
+    /// modifying the entry.
     fn check_may_have_secret(
         &self,
         context: &ApplyContext<'_>,
@@ -392,8 +394,8 @@ impl State {
         self.check_vault_record(value)
     }
 
-    /// Refuses changes to an entry with a secret outside the scope of these roles. Otherwise the actor could point the
-    /// selectors at their own process.
+    /// Rejects changes to an entry that has access to a secret outside the scope of these roles. Otherwise, the actor
+    /// could change the selectors to match their own process.
     pub(crate) fn check_no_out_of_scope_secret(
         &self,
         roles: &ScopedRoles,

@@ -1,6 +1,7 @@
 //! An upstream CA behind cert-manager, which signs `CertificateRequest` objects.
 //!
-//! Each attempt creates one request and deletes it again. The next attempt deletes any that a crashed server left behind.
+//! Each attempt creates one certificate request and deletes it afterwards. Requests left behind by a crashed server are
+//! deleted by the next attempt.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,7 +34,8 @@ mod tests;
 const GROUP: &str = "cert-manager.io";
 /// How long an approver and the issuer have together.
 const ISSUANCE_TIMEOUT: Duration = Duration::from_mins(2);
-/// Also covers creating and deleting the request. No server waits for a request that is older.
+/// Timeout for a whole attempt, including creating and deleting the request. A request older than this is no longer in
+/// use by any server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(3);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -263,7 +265,7 @@ impl CertManager {
         }
     }
 
-    /// External issuers have APIs of their own, so only cert-manager's are read.
+    /// Only cert-manager's built-in issuers are checked, because external issuers have their own APIs.
     async fn check_issuer(&self) -> Result<(), UpstreamError> {
         let Settings {
             issuer,

@@ -1,4 +1,4 @@
-//! Builds certificates for upstreams that only sign bytes, such as a key file or a key service.
+//! Builds certificates for upstreams that can only sign raw bytes, such as a key file or a key service.
 
 use mintmark_identity::svid::x509::prepare::{SignError, prepare_intermediate};
 use mintmark_identity::svid::x509::{CaCertificate, PreparedTbs};
@@ -18,7 +18,7 @@ pub enum IssuerKey {
 /// Signs the requested certificate under `chain`, which starts with the signing certificate.
 ///
 /// # Errors
-/// If the certificate does not fit under the chain, or as for [`sign_certificate`].
+/// If the chain cannot issue the requested certificate, or for the same reasons as [`sign_certificate`].
 pub async fn sign_intermediate<F: Future<Output = Result<Vec<u8>, UpstreamError>>>(
     request: &SigningRequest,
     chain: &[CaCertificate],
@@ -40,10 +40,11 @@ pub async fn sign_intermediate<F: Future<Output = Result<Vec<u8>, UpstreamError>
     })
 }
 
-/// Completes a certificate. `sign` gets the whole message, and returns the signature as X.509 encodes it.
+/// Signs and assembles a certificate. `sign` receives the full message, and must return the signature in its X.509
+/// encoding.
 ///
 /// # Errors
-/// If `sign` fails, or a signature is not that of the issuer's key.
+/// If `sign` fails, or a signature does not verify against the issuer's key.
 pub async fn sign_certificate<F: Future<Output = Result<Vec<u8>, UpstreamError>>>(
     prepared: PreparedTbs,
     sign: impl Fn(IssuerKey, Vec<u8>) -> F,

@@ -32,12 +32,12 @@ pub struct RawUpstream {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawOffline {
-    /// PEM: the roots that an imported certificate may chain to.
+    /// PEM file containing the roots that an imported certificate may chain to.
     pub roots: PathBuf,
 }
 
 impl RawUpstream {
-    /// Validates the table. The result is meaningless if a fault was reported.
+    /// Validates the table. The result must not be used if an error was reported.
     pub fn check(&self, report: &mut dyn FnMut(&'static str, String)) -> UpstreamConfig {
         let mut chosen: Vec<Option<UpstreamConfig>> = Vec::new();
         if let Some(files) = &self.disk {
@@ -120,7 +120,7 @@ impl UpstreamConfig {
 
 type Open = dyn Fn(&KeyContext) -> Arc<dyn UpstreamAuthority> + Send + Sync;
 
-/// Creates the client of an upstream CA once the host is known.
+/// Creates the client for an upstream CA once the host is available.
 #[derive(Clone)]
 pub struct UpstreamFactory(Arc<Open>);
 
@@ -148,8 +148,8 @@ fn remote<U: UpstreamAuthority + 'static>(
     }))
 }
 
-/// A placeholder for a client that could not be created. The server still starts, issues with its
-/// current authority and reports the error.
+/// A placeholder for a client that could not be created. The server still starts, continues to issue SVIDs with its
+/// current authority, and reports the error.
 #[derive(Debug)]
 struct Misconfigured {
     table: &'static str,

@@ -28,7 +28,7 @@ use crate::certificate::{IssuerKey, sign_intermediate};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiskFiles {
-    /// PEM: the signing certificate, then its chain, with the root last.
+    /// PEM file containing the signing certificate followed by its chain, ending with the root.
     pub certificate: PathBuf,
     /// PEM: the private key of the signing certificate.
     pub key: PathBuf,
@@ -49,7 +49,7 @@ impl DiskFiles {
     }
 }
 
-/// A private key. [`SigningKey`] has RSA keys of only one size.
+/// A private key. RSA is handled separately because [`SigningKey`] supports only one RSA key size.
 enum FileKey {
     Rsa(RsaKeyPair),
     Other(SigningKey),

@@ -1,7 +1,7 @@
 //! An upstream authority whose private key is in a KMS or HSM.
 //!
-//! The certificate on disk pins the key: the service signs only with a key version that has its public key. Each
-//! intermediate costs one signature per key, and nothing else here signs.
+//! The certificate on disk pins the key, so only a key version with a matching public key is used for signing. Each
+//! intermediate requires one signature per key, and this module signs nothing else.
 
 mod enrolment;
 
@@ -25,7 +25,7 @@ use crate::certificate::{IssuerKey, sign_intermediate};
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawSettings {
-    /// PEM: the certificate of `signing_key`, then its chain, with the root last.
+    /// PEM file containing the certificate for `signing_key` followed by its chain, ending with the root.
     pub certificate: PathBuf,
     /// An ECDSA or RSA key.
     pub signing_key: KeyConfig,
@@ -49,7 +49,7 @@ impl RawSettings {
 pub struct Settings(RawSettings);
 
 impl Settings {
-    /// Creates the clients. It contacts nothing, and the certificate need not exist yet.
+    /// Creates the clients without contacting any service. The certificate does not have to exist yet.
     ///
     /// # Errors
     /// If the table of a key is invalid.
@@ -129,7 +129,8 @@ impl UpstreamAuthority for KeyServiceAuthority {
             ));
         }
         let pinned = Pinned::read_issuer(&*self.disk, &self.certificate)?;
-        // Otherwise the mistake would show only after the service has signed a useless CA certificate.
+        // Check the chain now. Otherwise, the error would be detected only after the service had signed an unusable CA
+        // certificate.
         let chain = pinned.certificates();
         let mut links = chain.iter().zip(chain.iter().skip(1));
         if let Some(index) = links.position(|(one, next)| !names_issuer(one, next)) {
@@ -178,7 +179,7 @@ fn names_issuer(certificate: &CaCertificate, issuer: &CaCertificate) -> bool {
         && ids.is_none_or(|(named, own)| named == own)
 }
 
-/// A key, and the version of it that signed last.
+/// A key, and the key version that was last used for signing.
 #[derive(Debug)]
 struct PinnedKey {
     service: Arc<dyn KeyService>,
@@ -205,7 +206,7 @@ impl PinnedKey {
     }
 
     async fn sign(&self, spki: &[u8], message: &[u8]) -> Result<Vec<u8>, KeyServiceError> {
-        // Taken out, so that the attempt after a failure asks the service again.
+        // Take the cached version, so that the service is queried again after a failed attempt.
         let known = self.lock().take().filter(|known| known.spki == spki);
         let version = match known {
             Some(known) => known,

@@ -1,7 +1,7 @@
 //! Upstream CAs that sign the authorities of a cluster, and the `[upstream]` table that selects one.
 //!
-//! Each implements `mintmark_signer::authority::upstream::UpstreamAuthority`. The signer decides when to call it, and
-//! validates what it returns.
+//! Each upstream implements `mintmark_signer::authority::upstream::UpstreamAuthority`. The signer decides when to call
+//! the upstream, and validates the result.
 
 #![allow(
     missing_docs,

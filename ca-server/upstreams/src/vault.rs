@@ -16,7 +16,7 @@ use mintmark_signer::authority::upstream::{
 use serde::Deserialize;
 use serde_json::json;
 
-/// The `[upstream.vault]` table. See [`ConnectionConfig`] for the settings about the server.
+/// The `[upstream.vault]` table. See [`ConnectionConfig`] for the connection settings.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RawSettings {
@@ -120,7 +120,8 @@ impl VaultPki {
         })
     }
 
-    /// Checks that the issuer is enabled and under a pinned root. `default` is an alias that can move.
+    /// Checks that the issuer is enabled and chains to a pinned root. `default` is an alias that can be reassigned to
+    /// another issuer.
     async fn check_issuer(&self) -> Result<(), UpstreamError> {
         let pinned = self.pinned()?;
         let issuer: Certified = self.client.read(&self.issuer_path).await?;
@@ -152,7 +153,8 @@ fn check_path_length(issuer: &[u8]) -> Result<(), UpstreamError> {
     Ok(())
 }
 
-/// Returns true if the chain contains a pinned key, or omits its root and names a pinned one as its issuer.
+/// Returns true if the chain contains a pinned key, or if the chain omits its root and its issuer name matches a pinned
+/// root.
 fn leads_to_pin(issuer: &SignedIntermediate, pinned: &Pinned) -> bool {
     let chain = issuer.issuer_chain.iter().chain([&issuer.certificate]);
     let chain: Vec<_> = chain
@@ -195,11 +197,11 @@ impl UpstreamAuthority for VaultPki {
     }
 
     async fn sign(&self, request: &SigningRequest) -> Result<SignedIntermediate, UpstreamError> {
-        // Otherwise each retry would leave an unusable CA certificate behind.
+        // Check the issuer first, so that retries do not each leave behind an unusable CA certificate.
         self.check_issuer().await?;
         let body = json!({
             "csr": request.csr_pem(),
-            // Without it, the subject and the SPIFFE ID are dropped.
+            // Without this option, the subject and the SPIFFE ID are dropped.
             "use_csr_values": true,
             "exclude_cn_from_sans": true,
             "max_path_length": 0,
@@ -208,7 +210,8 @@ impl UpstreamAuthority for VaultPki {
         });
         match self.client.write(&self.sign_path(), &body).await {
             Ok(signed) => self.parse(&signed),
-            // The address is right, since the issuer was just read. This is a limit of the issuer, such as its expiry.
+            // The address must be correct, since the issuer was just read. The error therefore comes from a constraint
+            // on the issuer, such as its expiry.
             Err(error) if error.kind == ErrorKind::InvalidResponse => {
                 let problem = format!("{}; use an issuer that may sign a CA", error.detail);
                 Err(UpstreamError::new(UpstreamCause::Denied, problem))

@@ -1,7 +1,8 @@
 //! Proves an AWS identity to a third party: the node signs an STS `GetCallerIdentity` request, and the server sends it.
 //!
-//! The node supplies only the parts of a signature. The server builds the request itself, so the node cannot choose its
-//! host, action or signed headers. One signed header binds it to the server's challenge and the agent's key.
+//! The node supplies only the signature components. The server builds the request itself, so the node cannot choose the
+//! host, action or signed headers. One of the signed headers binds the request to the server's challenge and the
+//! agent's key.
 
 use http::Request;
 use mintmark_identity::clock::Timestamp;
@@ -16,10 +17,10 @@ use crate::{CloudError, Endpoint};
 const BINDING_HEADER: &str = "x-mintmark-challenge";
 const TOKEN_HEADER: &str = "x-amz-security-token";
 const DATE_HEADER: &str = "x-amz-date";
-/// Session tokens have about 1,000 bytes, and more with session tags.
+/// Session tokens are about 1,000 bytes long, or longer if they include session tags.
 const MESSAGE_MAX: usize = 16 * 1024;
 
-/// The server's challenge, which names the STS endpoint to sign for.
+/// The server's challenge. It specifies the STS endpoint for which the request must be signed.
 #[derive(Debug, Serialize, Deserialize)]
 struct Challenge {
     nonce: String,
@@ -39,7 +40,7 @@ pub struct CallerProof {
 /// Signs the response to a challenge. `binding` covers the challenge and the agent's key.
 ///
 /// # Errors
-/// If the challenge is malformed, or the credentials are not those of a role.
+/// If the challenge is malformed, or the credentials do not belong to a role.
 pub fn answer(
     challenge: &[u8],
     binding: &[u8; 32],
@@ -85,7 +86,7 @@ pub fn session_token(credentials: &Credentials) -> Result<&str, CloudError> {
 }
 
 impl CallerProof {
-    /// Parses a node's response. No field can contain a separator of the `Authorization` header.
+    /// Parses a node's response. Rejects fields that contain an `Authorization` header separator.
     #[must_use]
     pub fn parse(response: &[u8]) -> Option<Self> {
         from_json(response).filter(|proof: &Self| {
@@ -104,7 +105,7 @@ impl CallerProof {
 }
 
 impl AwsClient {
-    /// Builds a challenge for a node, which [`answer`] responds to.
+    /// Builds a challenge for a node. The node responds using [`answer`].
     ///
     /// # Errors
     /// If the configured STS endpoint is invalid.
@@ -123,10 +124,11 @@ impl AwsClient {
         serde_json::to_vec(&challenge).map_err(|error| CloudError::Unavailable(error.to_string()))
     }
 
-    /// Has STS verify a proof, and returns the signer's ARN. It needs no credentials of the server.
+    /// Verifies a proof with STS, and returns the signer's ARN. The server does not need credentials of its own for
+    /// this call.
     ///
     /// # Errors
-    /// [`CloudError::Unavailable`] if STS has not decided. Any other error means that it rejected the proof.
+    /// [`CloudError::Unavailable`] if STS did not return a verdict. Any other error means that STS rejected the proof.
     pub async fn verify_caller(
         &self,
         region: &Region,
@@ -150,7 +152,7 @@ impl AwsClient {
         parse_caller(&check_status(Service::Sts, response)?)
     }
 
-    /// Checks that STS is reachable, with made-up credentials that it must reject as such.
+    /// Checks that STS is reachable by sending dummy credentials and expecting them to be rejected as invalid.
     ///
     /// # Errors
     /// If STS does not respond in that way.
@@ -182,7 +184,8 @@ fn from_json<T: serde::de::DeserializeOwned>(message: &[u8]) -> Option<T> {
     (message.len() <= MESSAGE_MAX).then(|| serde_json::from_slice(message).ok())?
 }
 
-/// Accepts only a response whose root is that of this action, so that no other response can smuggle in an ARN.
+/// Accepts a response only if its root element matches this action, so that an ARN cannot be smuggled in through
+/// another response.
 pub(super) fn parse_caller(body: &[u8]) -> Result<String, CloudError> {
     let document = xml::parse("STS", body)?;
     let path = [

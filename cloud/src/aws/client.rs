@@ -16,7 +16,7 @@ use super::signing::{FORM, Post};
 use super::{Credentials, Imds, Region, credentials, xml};
 use crate::{CloudClient, CloudError, CredentialCache, Endpoint, Environment, excerpt};
 
-/// Error codes, without the suffix `Exception`, that mean that the caller was not authenticated.
+/// Error codes that indicate an authentication failure, without the `Exception` suffix.
 const CREDENTIAL_CODES: [&str; 9] = [
     "AuthFailure",
     "ExpiredToken",
@@ -28,7 +28,7 @@ const CREDENTIAL_CODES: [&str; 9] = [
     "SignatureDoesNotMatch",
     "UnrecognizedClient",
 ];
-/// Error codes of client errors that a retry may resolve.
+/// Codes of client errors that are worth retrying.
 const TRANSIENT_CODES: [&str; 3] = [
     "IDPCommunicationError",
     "RequestLimitExceeded",
@@ -53,10 +53,11 @@ impl Service {
         }
     }
 
-    /// Returns the endpoint in `AWS_ENDPOINT_URL_<SERVICE>` or `AWS_ENDPOINT_URL`, or else the region's public one.
+    /// Returns the endpoint from `AWS_ENDPOINT_URL_<SERVICE>` or `AWS_ENDPOINT_URL`, falling back to the region's
+    /// public endpoint.
     ///
     /// # Errors
-    /// If the variable is not the URL of an API.
+    /// If the variable is not a valid API URL.
     pub fn endpoint(
         self,
         region: &Region,
@@ -105,7 +106,7 @@ impl AwsClient {
         }
     }
 
-    /// Returns a client that assumes a role with this one's own credentials.
+    /// Returns a client that uses this client's own credentials to assume a role.
     #[must_use]
     pub fn assuming(&self, account: &str, role_name: &str) -> Self {
         let role = AssumedRole {
@@ -128,7 +129,7 @@ impl AwsClient {
         self.own.get(&*self.http.host().clock, fetch).await
     }
 
-    /// Returns the region in the environment, or else that of this instance.
+    /// Returns the region set in the environment, falling back to this instance's region.
     pub async fn own_region(&self) -> Option<Region> {
         if let Some(region) = Region::from_environment(&self.environment) {
             return Some(region);
@@ -171,7 +172,7 @@ impl AwsClient {
         self.call(Service::Kms, &post).await
     }
 
-    /// Calls an action of a service that takes a form and returns XML.
+    /// Calls an action on a service that accepts form-encoded requests and returns XML.
     pub(super) async fn query(
         &self,
         service: Service,
@@ -257,7 +258,7 @@ pub(super) fn form(service: Service, action: &str, parameters: &[(&str, &str)]) 
         .finish()
 }
 
-/// Returns the body of a successful response, and classifies any other.
+/// Returns the body of a successful response, or maps an unsuccessful response to an error.
 pub(super) fn check_status(
     service: Service,
     response: Response<Bytes>,
@@ -290,7 +291,7 @@ pub(super) fn check_status(
 
 pub(super) fn error_code_and_message(body: &[u8]) -> Option<(String, String)> {
     let shortened = |code: &str, message: Option<&str>| {
-        // After a signature mismatch, AWS quotes the request, which contains the session token.
+        // On a signature mismatch, AWS echoes the request, which contains the session token.
         let message = message
             .unwrap_or_default()
             .split("The Canonical String")

@@ -1,7 +1,7 @@
 //! Finds this process's AWS credentials.
 //!
-//! The sources are tried in the order of the AWS SDKs. The first one that is configured decides: if it fails, a later one
-//! is not used, because that would be a different identity.
+//! Credential sources are tried in the same order as in the AWS SDKs, and the first configured source is used. If it
+//! fails, there is no fallback to later sources, because they would provide a different identity.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -16,10 +16,10 @@ use super::signing::FORM;
 use super::{Arn, Credentials, Imds, Region, profile, xml};
 use crate::{CloudClient, CloudError, Endpoint, Environment};
 
-/// With the cache's refresh margin, a credentials file is read again after a minute.
+/// Given the cache's refresh margin, this TTL causes a credentials file to be reread after one minute.
 const STATIC_TTL: Duration = Duration::from_secs(6 * 60);
 
-/// The credential endpoints of ECS and of EKS Pod Identity, which have no TLS.
+/// The ECS and EKS Pod Identity credential endpoints, which do not use TLS.
 const CONTAINER_ADDRESSES: [IpAddr; 3] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 170, 2)),
     IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
@@ -116,7 +116,7 @@ pub(super) fn cannot_assume(role: &str, error: CloudError) -> CloudError {
     }
 }
 
-/// Defaults to the host name, which tells servers apart in CloudTrail, and agents in their `aws_iam` IDs.
+/// Defaults to the host name, which distinguishes servers in CloudTrail and makes agents' `aws_iam` IDs distinct.
 pub(super) fn session_name(client: &CloudClient, environment: &Environment) -> String {
     if let Some(name) = environment.get("AWS_ROLE_SESSION_NAME") {
         return name.to_owned();

@@ -10,7 +10,7 @@ use crate::CloudError;
 
 /// EC2 may return pages with few or no results.
 const PAGES_MAX: usize = 20;
-/// An error that names this many instances fits into a [`CloudError`].
+/// Batch size, chosen so that an error listing every instance still fits in a [`CloudError`].
 const IDS_PER_LOOKUP: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct Instance {
     /// The ID and name of each group.
     pub security_groups: Vec<(String, String)>,
     pub profile_arn: Option<String>,
-    /// The time between the attachment of the root volume and that of the primary network interface. It is zero for an
+    /// The difference between the attachment times of the root volume and the primary network interface. Zero for an
     /// instance store, and `None` if either is not attached.
     pub root_attachment_gap: Option<Duration>,
 }
@@ -57,7 +57,7 @@ impl AwsClient {
         Err(xml::invalid("EC2", "too many pages"))
     }
 
-    /// Returns those instances that EC2 explicitly reports as nonexistent in the caller's account.
+    /// Returns the instances that EC2 explicitly reports as nonexistent in the caller's account.
     ///
     /// # Errors
     /// If a call fails for another reason.
@@ -110,7 +110,7 @@ fn numbered(prefix: &str, values: &[&str]) -> Vec<String> {
         .collect()
 }
 
-/// Returns a page of instances, and the token of the next one.
+/// Returns a page of instances, and the token for the next page.
 pub(super) fn parse_instances(body: &[u8]) -> Result<(Vec<Instance>, Option<String>), CloudError> {
     let document = xml::parse("EC2", body)?;
     let root = xml::find(document.root(), &["DescribeInstancesResponse"]);

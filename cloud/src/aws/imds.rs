@@ -1,4 +1,4 @@
-//! The EC2 instance metadata service. Only version 2 is used, which needs a session token.
+//! The EC2 instance metadata service. Only IMDSv2 is used, which requires a session token.
 
 use http::{Request, StatusCode};
 use mintmark_identity::clock::Timestamp;
@@ -16,7 +16,7 @@ pub struct Imds<'a> {
 }
 
 impl<'a> Imds<'a> {
-    /// Opens a session at `endpoint`, or else at the address that the AWS SDKs would use.
+    /// Opens a session at `endpoint`, falling back to the address that the AWS SDKs would use.
     ///
     /// # Errors
     /// If the service is disabled or unreachable.
@@ -58,7 +58,8 @@ impl<'a> Imds<'a> {
         self.get(&format!("dynamic/instance-identity/{part}")).await
     }
 
-    /// Fetches the credentials of the instance identity role, which every instance has without any IAM setup.
+    /// Fetches the credentials of the instance identity role, which is available on every instance without any IAM
+    /// setup.
     ///
     /// # Errors
     /// If the service does not return them.

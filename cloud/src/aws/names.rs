@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::Environment;
 
-/// The prefix of a partition's regions, its name, its DNS suffix, and the host and signing region of its IAM endpoint.
+/// A partition's region prefix, name and DNS suffix, followed by the host and signing region of its IAM endpoint.
 type Partition = [&'static str; 5];
 
 #[rustfmt::skip]
@@ -20,7 +20,7 @@ const OTHER_PARTITIONS: [Partition; 7] = [
     ["us-isof-", "aws-iso-f", "csp.hci.ic.gov", "iam.us-isof-south-1", "us-isof-south-1"],
 ];
 
-/// A region's name. It is one DNS label, so it cannot redirect a request to a host outside AWS.
+/// A region name. It must be a single DNS label, so it cannot be used to redirect a request to a host outside AWS.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Region(String);
 
@@ -42,7 +42,7 @@ impl Region {
         Self::parse(name.or_else(|| environment.get("AWS_DEFAULT_REGION"))?)
     }
 
-    /// Returns the region in which a partition's IAM is hosted, which every account has enabled.
+    /// Returns the region that hosts a partition's IAM service. This region is enabled in every account.
     #[must_use]
     pub fn home_of(partition: &str) -> Option<Self> {
         let mut all = OTHER_PARTITIONS.into_iter().chain([COMMERCIAL]);
@@ -135,7 +135,7 @@ pub fn is_instance_id(text: &str) -> bool {
     digits.is_some_and(|digits| consists_of(digits, 8..=32, u8::is_ascii_hexdigit))
 }
 
-/// Returns true if IAM allows this as the name of a role or a session.
+/// Returns true if the text is a valid IAM role name or session name.
 #[must_use]
 pub fn is_iam_name(text: &str) -> bool {
     consists_of(text, 1..=64, |byte| {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use super::Credentials;
 use crate::{CloudClient, CloudError, Environment};
 
-/// Settings that make the AWS CLI use another identity than the profile's keys. Ignoring one would silently do otherwise.
+/// Settings that make the AWS CLI use an identity other than the profile's keys. Ignoring them would silently select a
+/// different identity from the CLI's.
 const UNSUPPORTED: [&str; 4] = [
     "role_arn",
     "credential_process",
@@ -14,7 +15,7 @@ const UNSUPPORTED: [&str; 4] = [
     "sso_start_url",
 ];
 
-/// Returns the keys of the selected profile, or `None` if no profile was selected and the default one has none.
+/// Returns the keys of the selected profile, or `None` if no profile was selected and the default profile has no keys.
 pub(super) fn credentials(
     client: &CloudClient,
     environment: &Environment,
@@ -35,7 +36,7 @@ pub(super) fn credentials(
             .get(variable)
             .map(PathBuf::from)
             .or_else(in_home);
-        // Tools create these files empty, and a service's sandbox may hide the home directory.
+        // Some tools create these files with no content, and a service's sandbox may hide the home directory.
         let has_content = |path: &PathBuf| client.host().disk.length(path).is_ok_and(|n| n > 1);
         if let Some(path) = path.filter(has_content) {
             settings.extend(section(&client.read_credential_file(&path)?, heading));

@@ -1,4 +1,5 @@
-//! Signature Version 4 for POST requests to the root of an endpoint, which is all that our calls use.
+//! AWS Signature Version 4. Only POST requests to the root path of an endpoint are supported, since Mintmark makes no
+//! other calls.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +24,7 @@ pub(super) struct Post<'a> {
 }
 
 impl Post<'_> {
-    /// Returns the request with its headers and those of the signature.
+    /// Returns the request with its own headers and the signature headers set.
     pub(super) fn sign(
         &self,
         credentials: &Credentials,
@@ -43,7 +44,7 @@ impl Post<'_> {
             .settings(SigningSettings::default())
             .build();
         let parameters = parameters.map_err(|error| failed(&error))?.into();
-        // The client adds the same header, which omits a default port.
+        // This must match the header that the client adds, which omits a default port.
         let host = self.endpoint.authority();
         let headers = self
             .headers

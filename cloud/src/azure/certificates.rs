@@ -1,8 +1,8 @@
-//! The certificate chain of attested documents: Azure's roots, and the download of intermediates.
+//! The certificate chain of attested documents. Provides Azure's roots and downloads intermediates.
 //!
-//! Documents embed only the signing certificate, and Azure replaces its intermediates without notice. They are therefore
-//! fetched from the URL in the certificate. An unauthenticated caller can choose that URL, so only fixed hosts are
-//! contacted. Nothing that is fetched is trusted until the caller has verified the chain.
+//! Documents embed only the signing certificate, and Azure rotates its intermediates without notice, so intermediates
+//! are fetched from the URL in the certificate. An unauthenticated caller can choose that URL, so only a fixed set of
+//! hosts is contacted. Downloaded certificates are not trusted until the caller has verified the chain.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -30,7 +30,7 @@ const ISSUER_HOSTS: [&str; 4] = [
 const CA_ISSUERS: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.48.2");
 const CHAIN_DEPTH_MAX: usize = 3;
 const CACHED_URLS_MAX: usize = 64;
-/// Downloads use plain HTTP, so a corrupted one must not be kept forever.
+/// Certificates are downloaded over plain HTTP, so a corrupted download must not be cached indefinitely.
 const CACHE_TTL: Duration = Duration::from_secs(6 * 3600);
 
 /// The roots in Microsoft's "Azure Certificate Authority details".
@@ -60,7 +60,7 @@ impl Intermediates {
         }
     }
 
-    /// Appends the issuers of `certificate` to `chain`, up to a root or a certificate that names no URL.
+    /// Appends the issuers of `certificate` to `chain`, stopping at a root or at a certificate that has no issuer URL.
     ///
     /// # Errors
     /// If a download fails, or a URL has an unknown host. Earlier downloads remain in `chain`.

@@ -1,7 +1,7 @@
 //! Looks up virtual machines in Azure Resource Manager.
 //!
-//! A VM is identified by its `vmId`, which is never reused. Its location comes from the agent or from Resource Graph,
-//! which lags behind, so a location counts only if Resource Manager returns the same `vmId` there.
+//! A VM is identified by its `vmId`, which is never reused. Its location is reported by the agent or by Resource Graph,
+//! which can be stale, so a location is accepted only if Resource Manager returns the same `vmId` for it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,7 @@ pub struct Location {
     resource_group: String,
     /// The name of the VM, or of its scale set if there is an `instance`.
     name: String,
-    /// The number within a scale set that has uniform orchestration.
+    /// The instance number in a scale set with uniform orchestration.
     instance: Option<String>,
 }
 
@@ -131,7 +131,7 @@ pub struct VirtualMachine {
     pub location: Location,
     pub name: String,
     pub region: String,
-    /// In lower case, like Resource Graph's column, because Azure does not preserve the case of this name.
+    /// Lowercased to match the Resource Graph column, because Azure does not preserve the case of resource group names.
     pub resource_group: String,
     pub scale_set: Option<String>,
     pub tags: BTreeMap<String, String>,
@@ -215,7 +215,8 @@ impl ResourceManager {
         Self(credentials.api(host, "Azure Resource Manager", endpoint))
     }
 
-    /// Finds a VM at `hint`, or else through Resource Graph. `None` does not prove that it has been deleted.
+    /// Looks up a VM at `hint`, falling back to Resource Graph. A result of `None` does not prove that the VM has been
+    /// deleted.
     ///
     /// # Errors
     /// If a request fails.
@@ -241,8 +242,8 @@ impl ResourceManager {
         Ok(None)
     }
 
-    /// Returns those of up to 100 VMs that have been deleted: Resource Manager reports that they are not
-    /// at their last location, and Resource Graph has not seen them move. A deallocated VM still exists.
+    /// Checks up to 100 VMs and returns the deleted ones: those that Resource Manager no longer finds at their last
+    /// location and that Resource Graph does not show as moved. Deallocated VMs still exist.
     ///
     /// # Errors
     /// If a request fails.
@@ -270,7 +271,7 @@ impl ResourceManager {
         Ok(deleted)
     }
 
-    /// Checks that the VMs of a subscription can be searched and read, by looking for one that does not exist.
+    /// Checks that the VMs in a subscription can be searched and read, by looking up a nonexistent VM.
     ///
     /// # Errors
     /// If a request fails.
@@ -292,7 +293,8 @@ impl ResourceManager {
         vm: &VmRef,
         location: &Location,
     ) -> Result<Option<VmResource>, CloudError> {
-        // `SubscriptionNotFound` is not among these, because it can also mean that the credentials are for another tenant.
+        // `SubscriptionNotFound` is deliberately excluded, because it can also mean that the credentials belong to
+        // another tenant.
         const GONE: [&str; 4] = [
             "ResourceNotFound",
             "ResourceGroupNotFound",

@@ -1,7 +1,7 @@
 //! Access tokens from Microsoft Entra ID, for a client secret, a workload identity or a managed identity.
 //!
-//! The environment selects one source, in that order. An incomplete selection is an error: falling back to the managed
-//! identity would silently change the identity.
+//! The source is selected from the environment, in that order of precedence. An incomplete configuration is an error,
+//! because falling back to the managed identity would silently change the identity.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Returns a client for an API. `service` names it in errors.
+    /// Returns a client for an API. `service` is the name used in error messages.
     #[must_use]
     pub fn api(self, host: &Host, service: &'static str, endpoint: Endpoint) -> JsonApi {
         let client = CloudClient::new(host);

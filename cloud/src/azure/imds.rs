@@ -1,4 +1,4 @@
-//! The Instance Metadata Service, and the messages in which agents pass on its attested document.
+//! The Instance Metadata Service, and the messages that agents use to forward its attested document.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,11 +24,11 @@ pub fn bound_nonce(binding: &[u8; 32]) -> String {
     hex::encode(&binding[..16])
 }
 
-/// The first message of Mintmark's agent. SPIRE's agent sends a placeholder instead.
+/// The first message sent by the Mintmark agent. The SPIRE agent sends a placeholder instead.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceHint {
-    /// Where Resource Manager has the VM, according to the agent.
+    /// The VM's Resource Manager ID, as reported by the agent.
     pub resource_id: String,
 }
 
@@ -60,7 +60,7 @@ impl AttestedDocument {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChallengeResponse {
     pub document: AttestedDocument,
-    /// Issuers of the signing certificate, as base64 DER. SPIRE's agent sends none.
+    /// Issuers of the signing certificate, as base64-encoded DER. The SPIRE agent does not send these.
     #[serde(default)]
     pub intermediates: Vec<String>,
 }

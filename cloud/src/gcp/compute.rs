@@ -14,7 +14,7 @@ use crate::{CloudError, Endpoint};
 
 pub const COMPUTE_ENDPOINT: &str = "https://compute.googleapis.com";
 
-/// Identifies an instance. Each part is safe in a URL.
+/// Identifies an instance. All components are URL-safe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceRef {
     project: String,
@@ -124,7 +124,7 @@ impl Compute {
         let (collection, id) = (instance.collection(), &instance.id);
         let path = format!("{collection}/{id}?fields=id,tags,labels,metadata");
         match self.0.get(&path).await {
-            // A proxy or a wrong endpoint also responds with 404, but without this code.
+            // A proxy or a misconfigured endpoint can also return 404, but without this error code.
             Err(CloudError::Rejected {
                 status: 404, code, ..
             }) if code == "notFound" => Ok(None),
@@ -132,10 +132,10 @@ impl Compute {
         }
     }
 
-    /// Checks that instances of a project can be listed and read, by looking for one that does not exist.
+    /// Checks that the instances in a project can be listed and read, by looking up a nonexistent instance.
     ///
     /// # Errors
-    /// If a request fails, also because the project does not exist.
+    /// If a request fails, including when the project does not exist.
     pub async fn check_access(&self, project: &str) -> Result<(), CloudError> {
         let absent = InstanceRef {
             project: project.to_owned(),
@@ -146,7 +146,7 @@ impl Compute {
         self.instance(&absent).await.map(drop)
     }
 
-    /// Lists those of `instances` that exist in the zone of `first`.
+    /// Returns the subset of `instances` that exists in the same zone as `first`.
     async fn list(
         &self,
         first: &InstanceRef,
@@ -160,8 +160,8 @@ impl Compute {
         self.0.get(&format!("{}?{query}", first.collection())).await
     }
 
-    /// Returns those of up to 100 instances that have been deleted. It sends one request per zone, and one for each
-    /// instance that is not listed.
+    /// Checks up to 100 instances and returns those that have been deleted. Sends one request per zone, plus one for
+    /// each instance that is missing from the listing.
     ///
     /// # Errors
     /// If a request fails.

@@ -1,7 +1,7 @@
-//! Access tokens from Application Default Credentials: a credentials file, or else the metadata server.
+//! Access tokens from Application Default Credentials, using a credentials file or the metadata server.
 //!
-//! Files are read for every token, so they can be replaced without a restart. A file that is named but unusable is an
-//! error: falling back to the metadata server would silently change the identity.
+//! Files are reread for every token, so they can be replaced without a restart. If a file is specified but unusable, an
+//! error is returned, because falling back to the metadata server would silently change the identity.
 
 use std::path::{Path, PathBuf};
 
@@ -72,7 +72,7 @@ enum TokenFormat {
 }
 
 impl Credentials {
-    /// Selects `file`, or else the file in `GOOGLE_APPLICATION_CREDENTIALS`, or else the metadata server.
+    /// Uses `file` if given, then the file in `GOOGLE_APPLICATION_CREDENTIALS`, and finally the metadata server.
     #[must_use]
     pub fn new(environment: &Environment, file: Option<&Path>) -> Self {
         let from_environment = environment.get("GOOGLE_APPLICATION_CREDENTIALS");
@@ -82,7 +82,7 @@ impl Credentials {
         }
     }
 
-    /// Returns a client for an API. `service` names it in errors.
+    /// Returns a client for an API. `service` is the name used in error messages.
     #[must_use]
     pub fn api(self, host: &Host, service: &'static str, endpoint: Endpoint) -> JsonApi {
         let client = CloudClient::new(host);
@@ -151,7 +151,7 @@ impl ServiceAccountKey {
         let key = PrivatePkcs8KeyDer::from_pem_slice(self.private_key.as_bytes()).ok()?;
         let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
         let header = json!({ "alg": "RS256", "typ": "JWT", "kid": self.private_key_id });
-        // Google rejects an assertion from the future, so allow for a clock that is slightly ahead.
+        // Google rejects assertions dated in the future, so allow for a local clock that is slightly ahead.
         let claims = json!({
             "iss": self.client_email,
             "scope": SCOPE,
@@ -162,7 +162,8 @@ impl ServiceAccountKey {
         let input =
             encode_signing_input(header.to_string().as_bytes(), claims.to_string().as_bytes());
         let mut signature = vec![0; key.public_modulus_len()];
-        // PKCS#1 v1.5 is deterministic; the library only requires the argument.
+        // PKCS#1 v1.5 is deterministic, so the random number generator is unused, but the library requires the
+        // argument.
         let unused = SystemRandom::new();
         key.sign(&RSA_PKCS1_SHA256, &unused, input.as_bytes(), &mut signature)
             .ok()?;

@@ -6,7 +6,7 @@ use http::{Request, Response};
 use crate::oauth::{AccessToken, encode_query, read_token, successful};
 use crate::{CloudClient, CloudError, Endpoint};
 
-/// The address of `metadata.google.internal`, which also works with a custom DNS resolver.
+/// The IP address of `metadata.google.internal`. Unlike the host name, it also works with a custom DNS resolver.
 pub const METADATA_ENDPOINT: &str = "http://169.254.169.254";
 const SERVICE: &str = "Google's metadata server";
 

@@ -2,7 +2,7 @@
 //!
 //! - The position never moves backward.
 //! - Every SVID belongs to a cached entry and has that entry's SPIFFE ID.
-//! - An SVID is dropped when its trust anchor leaves the bundle.
+//! - An SVID is dropped when its trust anchor is removed from the bundle.
 //! - A denied agent holds no SVIDs.
 
 use std::{
@@ -32,10 +32,11 @@ use super::{
     svids::CachedSvids,
 };
 
-/// How many keys are remembered after they left the bundle. All tokens of the oldest have expired by then.
+/// Number of keys to remember after they are removed from the bundle. By the time a key is forgotten, all of its tokens
+/// have expired.
 const REMOVED_KEYS_MAX: usize = 64;
 
-/// A position in the trust domain's history, compared epoch first.
+/// A position in the trust domain's history. Positions are ordered by epoch first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ServerPosition {
     /// Increases with every restore of the trust domain.
@@ -44,7 +45,7 @@ pub struct ServerPosition {
     pub index: u64,
 }
 
-/// The entry fields that determine an X.509-SVID. Changing one requires a new SVID.
+/// The entry fields that determine the contents of an X.509-SVID. Changing any of them requires a new SVID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateInputs {
     pub spiffe_id: SpiffeId,
@@ -86,7 +87,7 @@ pub struct CachedSvid {
     pub received_at: Timestamp,
     /// The renewal time, chosen randomly on receipt.
     pub renew_at: Timestamp,
-    /// The random value behind `renew_at`, which also spreads forced renewals.
+    /// The random seed used to compute `renew_at`. Also used to stagger forced renewals.
     pub jitter_seed: u64,
 }
 
@@ -103,7 +104,7 @@ pub struct TrustDomainDefaults {
     pub servers: Vec<String>,
     /// The hash of the trust-domain key. Empty if no server has reported it.
     pub trust_domain_key_pin: Vec<u8>,
-    /// `iss` of new JWT-SVIDs, empty if they have none. `None` if no server has reported it.
+    /// The `iss` claim of new JWT-SVIDs, or empty if the claim is not set. `None` if no server has reported it.
     pub jwt_issuer: Option<String>,
 }
 
@@ -138,19 +139,21 @@ pub struct BundleChange {
 pub struct ServerUpdate {
     /// The agent's position after this update.
     pub position: ServerPosition,
-    /// Identifies the server's history up to `position`; 0 from servers of release 0.3.
+    /// Fingerprint of the server's history up to `position`. Always 0 for servers running release 0.3.
     pub history_fingerprint: u64,
     /// Whether the update replaces the agent's entire state.
     pub complete: bool,
     /// New and changed entries.
     pub entries: Vec<RegistrationEntry>,
-    /// Those of `entries` that other nodes serve too; `None` from servers of release 0.3, which do not report it.
+    /// The subset of `entries` that other nodes also serve. `None` for servers running release 0.3, which do not report
+    /// it.
     pub shared_entries: Option<BTreeSet<EntryId>>,
     /// Entries this agent may no longer serve.
     pub removed_entries: Vec<EntryId>,
     /// New and changed bundles.
     pub bundles: Vec<BundleChange>,
-    /// The authorities that the cluster trusts, if our own bundle changed. Servers of release 0.2 do not send them.
+    /// The authorities that the cluster trusts, included when our own bundle has changed. Servers running release 0.2
+    /// do not send them.
     pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
     /// Trust domains whose bundle is gone.
     pub removed_bundles: Vec<TrustDomain>,
@@ -174,7 +177,7 @@ pub enum UpdateError {
         update_position: ServerPosition,
         current_position: ServerPosition,
     },
-    /// It is incremental, but the agent has no state to apply it to.
+    /// The update is incremental, but the agent has no state to apply it to.
     #[error("the first update is incomplete")]
     FirstUpdateIncomplete,
     /// Without its own bundle, the agent cannot verify any peer.
@@ -188,7 +191,7 @@ pub struct AgentState {
     pub trust_domain: TrustDomain,
     /// The position of the last update, or `None` before the first.
     pub position: Option<ServerPosition>,
-    /// Of the last update. Servers resume from `position` only if they have the same one.
+    /// History fingerprint of the last update. A server only resumes from `position` if its own fingerprint matches.
     pub history_fingerprint: u64,
     pub last_update_at: Option<Timestamp>,
     /// The entries it may serve.
@@ -207,8 +210,8 @@ pub struct AgentState {
     pub defaults: TrustDomainDefaults,
     /// Not persisted, because servers send it again.
     pub node: NodeAliases,
-    /// The SPIFFE IDs among its entries that lead to privileges, which brokers do not get. Servers of release 0.3 do not
-    /// report them, so the last list stays in force even across a complete update.
+    /// The privileged SPIFFE IDs among the agent's entries, which are never served to brokers. Servers running release
+    /// 0.3 do not report them, so the previous list is retained even across a full update.
     pub privileged_ids: Arc<BTreeSet<SpiffeId>>,
     /// X.509-SVIDs by entry.
     pub svids: CachedSvids,
@@ -216,13 +219,13 @@ pub struct AgentState {
     pub denial: Option<AgentDenial>,
     /// Streams have been notified of all entry expiries up to this time.
     pub entry_expiry_notified_until: Timestamp,
-    /// JWT keys that left the own bundle, the latest last.
+    /// JWT keys that have been removed from the agent's own bundle, oldest first.
     left_keys: Arc<Vec<String>>,
     next_arrival: u64,
     change_log: ChangeLog,
 }
 
-/// An identity of one caller: the entry, and its SVID if there is one.
+/// One of a caller's identities, consisting of the entry and its SVID, if any.
 #[derive(Clone, Debug)]
 pub struct WorkloadIdentity {
     /// The entry that matched.
@@ -272,8 +275,8 @@ impl AgentState {
         anchors.iter().any(|anchor| anchor.id() == id)
     }
 
-    /// Whether tokens of this authority may not be handed out: it is tainted, or its key left the bundle, so that no
-    /// verifier accepts them.
+    /// Whether tokens signed by this authority must no longer be served, either because it is tainted or because its
+    /// key was removed from the bundle and verifiers would reject them.
     #[must_use]
     pub fn is_jwt_authority_withdrawn(&self, jwt_authority: &str) -> bool {
         self.tainted_authorities.contains_key(jwt_authority)
@@ -293,7 +296,7 @@ impl AgentState {
         Some(since.saturating_add(random_fraction(spread, jitter_seed)))
     }
 
-    /// Whether it holds no SVID of a tainted authority for any workload.
+    /// Returns true if no cached workload SVID was signed by a tainted authority.
     #[must_use]
     pub fn is_free_of_tainted_svids(&self) -> bool {
         let mut tainted = self.tainted_authorities.keys();
@@ -352,7 +355,7 @@ impl AgentState {
             .collect()
     }
 
-    /// The foreign bundles that these entries federate with, and only those (WLA-N4).
+    /// Returns only the foreign bundles that these entries federate with (WLA-N4).
     #[must_use]
     pub fn federated_bundles(
         &self,
@@ -400,7 +403,7 @@ impl AgentState {
                 Some(update.cluster_authorities.clone().unwrap_or_else(unlisted));
         }
         self.change_entries(&mut update, now);
-        // Set this before the taint itself, which other tasks wait for.
+        // Set this before the taint itself, because other tasks wake up as soon as the taint changes.
         if *self.taint_spreads != update.taint_spreads {
             self.taint_spreads = Arc::new(update.taint_spreads);
         }
@@ -451,7 +454,7 @@ impl AgentState {
         let mut gone = std::mem::take(&mut update.removed_entries);
         if update.complete {
             let named: BTreeSet<&EntryId> = update.entries.iter().map(|entry| &entry.id).collect();
-            // Entries that stay keep their time of arrival, and with it their SVIDs.
+            // Unchanged entries keep their arrival time, and therefore their SVIDs.
             let held = self.entries.iter().map(|held| &held.entry.id);
             gone.extend(held.filter(|id| !named.contains(id)).cloned());
             self.has_unclassified_entries = false;
@@ -467,7 +470,7 @@ impl AgentState {
         }
     }
 
-    /// Adds or replaces an entry. Without `is_shared`, it keeps its previous classification.
+    /// Adds or replaces an entry. If `is_shared` is not given, the entry keeps its previous classification.
     pub fn put_entry(
         &mut self,
         entry: RegistrationEntry,
@@ -497,7 +500,7 @@ impl AgentState {
         }
     }
 
-    /// Records until when an entry counts as used by a local workload.
+    /// Records the time until which an entry is considered in use by a local workload.
     pub fn set_in_use_until(&mut self, id: &EntryId, until: Timestamp) {
         if self.entries.set_in_use_until(id, until) {
             self.log_change(id);
@@ -511,7 +514,7 @@ impl AgentState {
         {
             return;
         }
-        // A known taint keeps its time, or every update would put off the replacement.
+        // Keep the original time for an already known taint. Otherwise, every update would postpone the replacement.
         let since = |id: &String| self.tainted_authorities.get(id).copied().unwrap_or(now);
         self.tainted_authorities = Arc::new(
             tainted_authorities
@@ -521,7 +524,7 @@ impl AgentState {
         );
     }
 
-    /// Drops SVIDs whose trust anchor has left the bundle, since no peer accepts them.
+    /// Drops SVIDs whose trust anchor has been removed from the bundle, since peers would reject them.
     fn drop_unanchored_svids(&mut self, before: &BundleSet) {
         let Some(before) = before.get(&self.trust_domain) else {
             return;
@@ -546,8 +549,8 @@ impl AgentState {
         }
     }
 
-    /// Records JWT keys that left the bundle. A key that was never in it may be newer than the bundle, so its tokens
-    /// remain valid.
+    /// Records JWT keys that were removed from the bundle. A key that was never in the bundle may simply be newer than
+    /// it, so its tokens remain valid.
     fn remember_left_keys(&mut self, before: &BundleSet) {
         let Some((before, now)) = before.get(&self.trust_domain).zip(self.trust_bundle()) else {
             return;
@@ -596,8 +599,8 @@ impl AgentState {
         self.change_log = ChangeLog::default();
     }
 
-    /// Clears the denial and position, so that servers send a complete update. Used when the agent ID changes or a
-    /// denial ends.
+    /// Clears the denial and position, so that servers send a full update. Used when the agent ID changes or a denial
+    /// is lifted.
     pub fn reset(&mut self) {
         self.denial = None;
         self.position = None;

@@ -1,4 +1,4 @@
-//! Wakes only the workload streams that a change of the state affects.
+//! Wakes only the workload streams that are affected by a state change.
 //!
 //! A stream depends on the entries that match its selectors, on their SVIDs, on the bundles, on which
 //! identities are privileged, and on whether the agent is synchronized or denied.
@@ -46,7 +46,8 @@ impl Registry {
     }
 
     fn wake_matching(&self, entry: &RegistrationEntry) {
-        // A matching stream has every selector of the entry, so the rarest one finds them all.
+        // A matching stream must have all of the entry's selectors, so looking up the least common selector finds every
+        // candidate.
         let candidates = entry.selectors.iter().map(|one| self.by_selector.get(one));
         let rarest = candidates.min_by_key(|streams| streams.map_or(0, BTreeSet::len));
         let streams = rarest.flatten().into_iter().flatten();
@@ -99,7 +100,7 @@ impl Subscriptions {
     }
 }
 
-/// Whether only the agent's own bookkeeping changed for an entry, which workloads do not see.
+/// Whether an entry's changes only affect the agent's internal bookkeeping, which is not visible to workloads.
 fn serves_same(before: &AgentState, after: &AgentState, id: &EntryId) -> bool {
     let [before, after] = [before, after].map(|state| {
         let entry = state.entries.get(id).map(|held| Arc::as_ptr(&held.entry));
@@ -133,7 +134,7 @@ impl StateSubscription {
         }
     }
 
-    /// Returns the current state, and from now on reports changes that affect these selectors.
+    /// Returns the current state and subscribes to future changes that affect these selectors.
     pub fn read(&mut self, selectors: Selectors) -> Arc<AgentState> {
         if selectors != self.selectors {
             let mut registry = self.cache.subscriptions.lock();

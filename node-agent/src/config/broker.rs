@@ -1,6 +1,6 @@
 //! The `broker` section of the agent's configuration.
 //!
-//! Without it there is no broker socket. Anything not listed is denied.
+//! The broker socket is only created if this section is present. Anything not explicitly listed is denied.
 
 use std::{collections::BTreeSet, path::PathBuf};
 

@@ -28,7 +28,7 @@ use crate::{
 /// The evidence that an agent uses for node attestation.
 #[derive(Clone, PartialEq, Eq)]
 pub enum AttestationEvidence {
-    /// The agent has no evidence: it must already have an identity.
+    /// No attestation evidence is configured, so the agent must already have an identity.
     None,
     JoinToken(String),
     /// A file that holds a join token, read when it is needed.
@@ -78,10 +78,10 @@ pub struct Limits {
 
 /// Longest name of a CSI driver.
 const DRIVER_NAME_MAX: usize = 63;
-/// Burst size for new tokens, in seconds of the sustained rate.
+/// Burst size for new tokens, expressed in seconds' worth of the sustained rate.
 const NEW_TOKENS_BURST: u32 = 100;
-/// Burst size for broker requests, in seconds of the sustained rate. At startup, a broker requests all workloads on the
-/// node.
+/// Burst size for broker requests, expressed in seconds' worth of the sustained rate. At startup, a broker makes
+/// requests for every workload on the node.
 const BROKER_REQUESTS_BURST: u32 = 20;
 
 impl Limits {
@@ -142,7 +142,7 @@ pub struct Config {
     pub trust_domain_key: Option<TrustDomainKeyPin>,
     /// Where `/live`, `/ready` and `/metrics` are served.
     pub probes_address: Option<Address>,
-    /// Window over which pushes without a new SVID are spread.
+    /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Duration,
     /// Time allowed for running requests at shutdown.
     pub drain_grace: Duration,
@@ -188,8 +188,8 @@ impl Config {
         }
     }
 
-    /// Validates a configuration. `runtime_dir` is `XDG_RUNTIME_DIR`, the default location of the cache key because a
-    /// reboot clears it.
+    /// Validates a configuration. `runtime_dir` is `XDG_RUNTIME_DIR`, which is the default location for the cache key
+    /// because it is cleared on reboot.
     ///
     /// # Errors
     /// Returns all validation errors.

@@ -85,7 +85,7 @@ where
 }
 
 impl RawWorkload {
-    /// Takes the node's name from the environment, if it is not given.
+    /// Reads the node name from the environment if it is not configured.
     pub(super) fn read_environment(&mut self, environment: &dyn Fn(&str) -> Option<OsString>) {
         if let Some(k8s) = &mut self.k8s
             && k8s.node_name.as_ref().is_none_or(String::is_empty)

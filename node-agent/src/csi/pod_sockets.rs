@@ -32,7 +32,8 @@ use crate::{code, workload::path_lookup::is_mount_root};
 
 /// The socket's name in each volume.
 const SOCKET: &str = "api.sock";
-/// Alternative names that workloads expect, from SPIRE's documentation, SPIRE's older examples, and Istio.
+/// Alternative socket names that workloads may expect, taken from SPIRE's documentation, older SPIRE examples and
+/// Istio.
 const SOCKET_LINKS: [&str; 3] = ["spire-agent.sock", "agent.sock", "socket"];
 /// Mode of the directory, which every user in a pod must be able to enter.
 const MODE_VOLUME: u32 = 0o755;
@@ -184,7 +185,7 @@ impl PodSockets {
             .run(move || link_names(&*disk, &folder))
             .await??;
         let mut open = self.open.lock().await;
-        // A restarted kubelet publishes the volumes of all pods again.
+        // The kubelet republishes all pod volumes after it restarts.
         if open.contains_key(volume) {
             return Ok(());
         }
@@ -239,7 +240,7 @@ async fn accept_for_pod(
     }
 }
 
-/// Creates the socket's alternative names, whether or not it exists yet.
+/// Creates links for the socket's alternative names, even if the socket does not exist yet.
 fn link_names(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     refuse_foreign_mount(folder)?;
     let is_linked = |name: &str| {
@@ -263,7 +264,7 @@ fn remove_folder(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     disk.remove_folder(folder)
 }
 
-/// Fails if a previous driver with the same name left a mount here, whose contents must not be touched.
+/// Fails if a previous driver with the same name left a mount here, because its contents must not be modified.
 fn refuse_foreign_mount(folder: &Path) -> io::Result<()> {
     match is_mount_root(folder) {
         Ok(true) => {

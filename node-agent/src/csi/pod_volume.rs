@@ -6,9 +6,9 @@ use std::path::{Component, Path, PathBuf};
 
 /// The directory of the pods, relative to the kubelet's.
 pub const PODS_DIR: &str = "pods";
-/// The directory of a pod's CSI volumes, relative to the pod's.
+/// The directory containing a pod's CSI volumes, relative to the pod directory.
 pub const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-/// The directory that is mounted into the pod, relative to the volume's.
+/// The directory that is mounted into the pod, relative to the volume directory.
 const MOUNT: &str = "mount";
 
 /// A CSI volume of a pod.

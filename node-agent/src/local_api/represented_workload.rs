@@ -1,7 +1,7 @@
 //! Tracks the process or pod that a broker represents, and decides which of its identities the broker may fetch.
 //!
-//! Both broker and workload are attested, and every response is authorized against the current state. A broker that
-//! loses its own identity gets nothing.
+//! Both the broker and the workload are attested, and every response is authorized against the current state. A broker
+//! that loses its own identity can no longer fetch any identities.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 
 /// Polling interval for detecting that a process has exited.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Polling interval for detecting that a pod has left the kubelet's list.
+/// Polling interval for detecting that a pod has been removed from the kubelet's pod list.
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of the cached pod list, which can be a megabyte on a busy node.
 const POD_LIST_AGE_MAX: Duration = Duration::from_secs(4);
@@ -167,8 +167,8 @@ impl RepresentedWorkload {
         Ok(identities)
     }
 
-    /// Returns the token rate limit key. A workload cannot exhaust the quota of others behind the same broker, nor its
-    /// user's Workload API quota.
+    /// Returns the key for token rate limiting. It ensures that a workload cannot exhaust the quota of other workloads
+    /// behind the same broker, or its user's Workload API quota.
     pub(super) fn jwt_rate_limit_key(&self) -> String {
         let broker = &self.permission.spiffe_id;
         match &self.workload {

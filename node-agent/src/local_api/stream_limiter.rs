@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use crate::{code, grpc_status};
 
-/// Counts open streams per user or broker, so that one cannot starve the others.
+/// Counts open streams per user or broker, so that no single client can starve the others.
 #[derive(Clone, Debug)]
 pub struct StreamLimiter {
     open: Arc<Mutex<BTreeMap<String, usize>>>,

@@ -1,8 +1,8 @@
-//! Persists the last statement of the trust-domain key from servers that accepted this agent.
+//! Persists the latest statement signed by the trust-domain key, as received from servers that accepted this agent.
 //!
-//! Servers restored from an older backup do not know the most recent authorities. This statement lists them, and the
-//! backup contains the key that signed it. It is replaced only while servers accept the agent, so never by restored
-//! servers that have not recovered yet.
+//! Servers restored from an older backup are missing the most recent authorities. This statement lists those
+//! authorities, and the backup contains the key that signed it. The statement is only replaced while servers accept the
+//! agent, so restored servers that have not yet recovered cannot overwrite it.
 
 use std::{
     io,
@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use super::PinnedTrustDomainKey;
 use crate::{cache::AgentCache, code, server_client::ServerClient};
 
-/// Window over which a fleet spreads its requests after a bundle change.
+/// Jitter window that staggers the fleet's requests after a bundle change.
 const FETCH_JITTER: Duration = Duration::from_secs(2);
 /// Backoff limits for fetching a statement.
 const FETCH_RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -167,8 +167,8 @@ impl PinnedTrustDomainKey {
         }
     }
 
-    /// Fetches and saves a statement that lists the authorities, and returns whether it succeeded. Older releases do
-    /// not provide one.
+    /// Fetches and saves a statement that lists the authorities, and returns true on success. Older releases do not
+    /// provide such statements.
     async fn keep_statement(&self, servers: &ServerClient, cache: &AgentCache) -> bool {
         let Some(server) = servers.current() else {
             return false;

@@ -1,4 +1,5 @@
-//! The agent's side of load shedding: how urgent a request is, and when it may be sent after a server shed one.
+//! Agent-side load shedding. Determines the urgency of a request, and when requests may be sent again after a server
+//! has shed load.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +13,8 @@ use tonic::Status;
 
 use crate::{grpc_status::overload_delay, issuer::IssueError, server_client::ServerClient};
 
-/// The urgency of renewing an SVID with this validity. Renewal starts before half of the lifetime, so an SVID in its
-/// last quarter has been failing to renew for a while.
+/// Returns the urgency of renewing an SVID with this validity period. Renewal starts before the halfway point, so if an
+/// SVID is in its last quarter, renewal has been failing for a while.
 pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timestamp) -> Urgency {
     let ttl = validity.not_after.since(validity.issue_time());
     if validity.remaining(now) <= ttl / 4 {
@@ -25,8 +26,9 @@ pub(super) fn renewal_urgency(validity: Validity, is_tainted: bool, now: Timesta
     }
 }
 
-/// Sends the retry of a shed request to the next server if the request was urgent. A server sheds those last, so it is
-/// not going to renew the SVID in time. Other requests stay, because moving them would add handshakes to the overload.
+/// Fails over to the next server if the shed request was urgent. Servers shed urgent requests last, so this server is
+/// unlikely to renew the SVID in time. Other requests are retried on the same server, because failing over would add
+/// handshakes to the overload.
 pub fn fail_over_if_urgent(servers: &ServerClient, urgency: Urgency) {
     if urgency == Urgency::Expiring
         && let Some(current) = servers.current()
@@ -35,13 +37,13 @@ pub fn fail_over_if_urgent(servers: &ServerClient, urgency: Urgency) {
     }
 }
 
-/// The retry hints that are in force, by urgency: a shed routine renewal must not delay an expiring one. Clones share
-/// them.
+/// The active retry hints, tracked per urgency so that a shed routine renewal does not delay an urgent renewal. Clones
+/// share state.
 #[derive(Clone, Debug, Default)]
 pub struct RetryHints(Arc<Mutex<BTreeMap<Urgency, (Instant, IssueError)>>>);
 
 impl RetryHints {
-    /// Records the hint of a failed call, if the server shed it. `error` is the failure as callers see it.
+    /// Records the retry hint of a failed call if the server shed it. `error` is the error to return to callers.
     pub(super) fn record(&self, urgency: Urgency, status: &Status, error: &IssueError) {
         if let Some(delay) = overload_delay(status) {
             let until = Instant::now() + delay;
@@ -56,7 +58,7 @@ impl RetryHints {
         }
     }
 
-    /// Repeats the server's error while its hint is in force, for callers that cannot wait.
+    /// Returns the server's previous error while its retry hint is active. Used by callers that cannot wait.
     pub(super) fn check(&self, urgency: Urgency) -> Result<(), IssueError> {
         self.in_force(urgency)
             .map_or(Ok(()), |(_, error)| Err(error))

@@ -45,7 +45,8 @@ pub struct SdsResourceNames {
     pub svid: String,
     /// The name of the local trust domain's bundle.
     pub bundle: String,
-    /// The name of all bundles combined, which requires the SPIFFE validator. It takes precedence over `bundle`.
+    /// The resource name for all bundles combined, which requires the SPIFFE validator. It takes precedence over
+    /// `bundle`.
     pub all_bundles: String,
     /// Whether to never use the SPIFFE validator.
     pub disable_spiffe_validator: bool,
@@ -70,8 +71,8 @@ pub struct EnvoyFeatures {
 }
 
 impl EnvoyFeatures {
-    /// Derives the features from Envoy's node information. The validator exists since Envoy 1.18, and an unknown
-    /// version is assumed to be newer.
+    /// Derives the supported features from Envoy's node information. The validator was added in Envoy 1.18, and unknown
+    /// versions are assumed to be newer.
     #[must_use]
     pub fn from_node(node: Option<&Node>) -> Self {
         let version = node.and_then(|node| match node.user_agent_version_type.as_ref()? {
@@ -144,7 +145,7 @@ pub fn check_type(type_url: &str) -> Result<(), Status> {
 /// Builds the secrets for a request. Returns `None` while the bundle or a required SVID is not available yet.
 ///
 /// # Errors
-/// `InvalidArgument` if a name is unknown or not available to this caller.
+/// Returns `InvalidArgument` if a name is unknown or not available to this caller.
 pub fn build_secrets(
     state: &AgentState,
     identities: &[WorkloadIdentity],
@@ -162,7 +163,7 @@ pub fn build_secrets(
     let mut answered: BTreeSet<&str> = BTreeSet::new();
     let mut secrets = Vec::new();
     let all = requested_secrets.everything();
-    // Istio always requests `ROOTCA`, so its users give that name to all bundles.
+    // Istio always requests `ROOTCA`, so Istio users configure that as the name for all bundles.
     let wants_all_bundles = requested_secrets.has(&names.all_bundles) && spiffe;
     for (name, bundle) in bundle_names(own, &federated, names) {
         if wants_all_bundles && name == names.all_bundles {
@@ -205,8 +206,8 @@ pub fn build_secrets(
     }
 }
 
-/// A federated bundle may have only JWT keys. Envoy either rejects a whole secret that contains such a bundle, or
-/// treats an empty one as disabling verification.
+/// A federated bundle may contain only JWT keys. Envoy would either reject the entire secret that contains it, or
+/// interpret the empty bundle as disabling verification.
 fn has_certificates(bundle: &Bundle) -> bool {
     !bundle.x509.is_empty()
 }

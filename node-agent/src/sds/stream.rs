@@ -35,7 +35,7 @@ pub struct SdsStream {
     fetcher: SecretFetcher,
     /// Secrets that the servers keep, by name.
     held: BTreeMap<String, VersionedSecret>,
-    /// When the servers are asked for them again; `None`: at once.
+    /// When to next poll the servers for these secrets. `None` means immediately.
     next_check: Option<tokio::time::Instant>,
     caller: AttestedCaller,
     names: Arc<SdsResourceNames>,
@@ -82,7 +82,7 @@ impl SdsStream {
         }
     }
 
-    /// Answers until Envoy closes its side or may have nothing any more.
+    /// Serves responses until Envoy closes the stream or loses access.
     pub fn run(
         mut self,
         mut requests: Streaming<DiscoveryRequest>,
@@ -118,7 +118,7 @@ impl SdsStream {
         }
     }
 
-    /// Waits for a request or a change. False when Envoy has closed its side.
+    /// Waits for a request or a state change. Returns false if Envoy has closed the stream.
     async fn event(&mut self, requests: &mut Streaming<DiscoveryRequest>) -> Result<bool, Status> {
         tokio::select! {
             request = requests.next() => match request {
@@ -136,7 +136,7 @@ impl SdsStream {
         check_type(&request.type_url)?;
         let last = self.sent.as_ref().map(|sent| sent.nonce.as_str());
         if !request.response_nonce.is_empty() && last != Some(request.response_nonce.as_str()) {
-            // It speaks of an answer that is not the last: another request follows.
+            // The nonce refers to an outdated response. Ignore the request, since Envoy will send another.
             return Ok(());
         }
         if let Some(error) = &request.error_detail {
@@ -168,7 +168,7 @@ impl SdsStream {
         Ok(())
     }
 
-    /// The answer of this moment, if it is a new one.
+    /// Builds the current response, or returns `None` if there is nothing new to send.
     async fn answer(&mut self) -> Result<Option<DiscoveryResponse>, Status> {
         let Some((wanted, envoy)) = self.asked.clone() else {
             return Ok(None);
@@ -177,7 +177,7 @@ impl SdsStream {
         if !self.differs(&wanted, envoy)? {
             return Ok(None);
         }
-        // Before each push the process is looked at again, and before the first if that waited.
+        // Re-attest the process before each push, and before the first response if it was delayed.
         if self.sent.is_some() || self.caller.is_stale() {
             self.local_api.reattest_caller(&mut self.caller).await?;
         }
@@ -251,7 +251,7 @@ impl SdsStream {
         Ok(!self.sent.as_ref().is_some_and(same))
     }
 
-    /// The secrets of this moment; `None` while there is nothing to say yet.
+    /// Returns the current secrets, or `None` if they are not available yet.
     fn look(
         &mut self,
         requested_secrets: &RequestedSecrets,
@@ -260,8 +260,8 @@ impl SdsStream {
         let state = self.changes.read(self.caller.watched_selectors());
         let identities = match self.local_api.identities_for(&state, &self.caller) {
             Ok(identities) => identities,
-            // An Envoy that has not received anything yet waits for its entry. If it loses access
-            // later, its stream is closed.
+            // If Envoy has not received anything yet, keep the stream open until its entry exists. If it loses access
+            // later, the stream is closed.
             Err(status) if self.sent.is_none() && waits_for(&status) => return Ok(None),
             Err(status) => return Err(status),
         };

@@ -1,4 +1,4 @@
-//! The agent's open connections: one that stays, and others that close when idle.
+//! The agent's open connections. One is persistent, and the others are closed when idle.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,7 +6,7 @@ use mintmark_runtime::network::Address;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-/// A spare connection is released this long after its last call began. Calls in progress finish.
+/// A spare connection is released this long after its last call started. Calls in progress are allowed to finish.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to one server.
@@ -21,7 +21,7 @@ pub struct Connection {
 pub(super) struct Connections {
     /// With the time of the last use.
     open: BTreeMap<Address, (Channel, Instant)>,
-    /// Increases whenever the agent's SVID changes, which outdates all connections.
+    /// Incremented whenever the agent's SVID changes, which invalidates all existing connections.
     generation: u64,
 }
 
@@ -48,7 +48,7 @@ impl Connections {
         connection
     }
 
-    /// Makes this the connection to its server, unless it presents an outdated SVID.
+    /// Stores this as the current connection to its server, unless it uses an outdated SVID.
     pub(super) fn keep(&mut self, connection: &Connection) {
         if connection.generation == self.generation {
             let used = (connection.channel.clone(), Instant::now());

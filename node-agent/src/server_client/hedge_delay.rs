@@ -1,7 +1,8 @@
 //! Computes the delay before a hedged request is sent to another server.
 //!
-//! It exceeds the typical response time, so that a loaded cluster does not get every request twice, and is capped, so
-//! that a slow period does not make the agent wait for dead servers. It doubles within a call.
+//! The delay is longer than the typical response time, so that a loaded cluster does not receive every request twice.
+//! It is capped, so that a period of slow responses does not leave the agent waiting on dead servers. It doubles with
+//! each attempt within a call.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -16,10 +17,10 @@ use tokio::time::Instant;
 const HEDGE_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Maximum initial delay of a call.
 const FIRST_HEDGE_DELAY_MAX: Duration = Duration::from_secs(3);
-/// The shortest wait for a server that responds to a health check. A commit across regions takes up to
-/// 1.5 s, and a lost packet or a stalled disk adds to that.
+/// Minimum hedge delay for a server that responds to health checks. A cross-region commit takes up to 1.5 s, and longer
+/// if a packet is lost or a disk stalls.
 const RESPONSIVE_DELAY_MIN: Duration = Duration::from_secs(4);
-/// The longest such wait, which leaves half of the call's deadline to another server.
+/// Maximum hedge delay for a responsive server. This leaves half of the call's deadline for another server.
 const RESPONSIVE_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A moving average of server response times.
@@ -40,7 +41,8 @@ impl ResponseTimes {
         twice.clamp(HEDGE_DELAY_MIN, FIRST_HEDGE_DELAY_MAX)
     }
 
-    /// When to check whether a silent server is alive. The rest of the first delay leaves time for a response.
+    /// Returns the delay before health-checking an unresponsive server. It is shorter than the first hedge delay, to
+    /// leave time for a response.
     pub(super) fn liveness_check_delay(self) -> Duration {
         self.first_delay() / 4
     }
@@ -61,8 +63,8 @@ impl ResponseTimes {
     }
 }
 
-/// The delays of one call. Each is twice the previous one plus up to 25% jitter, so that the agents of a failed server
-/// do not all reach the next one at once.
+/// The sequence of hedge delays for one call. Each delay is twice the previous delay plus up to 25% jitter, so that a
+/// failed server's agents do not all hit the next server at once.
 pub(super) struct HedgeDelays {
     step: Duration,
     entropy: Arc<dyn Entropy>,
@@ -97,7 +99,7 @@ impl Drop for HedgeHold<'_> {
 }
 
 impl HedgeDelays {
-    /// Waits for each server as long as for one that is known to be alive.
+    /// Treats all servers as known to be alive, so that the longer hedge delay applies.
     pub(super) const fn lengthen(&mut self) {
         self.step = RESPONSIVE_DELAY_MAX;
     }

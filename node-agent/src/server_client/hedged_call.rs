@@ -1,9 +1,9 @@
 //! Hedged calls: tries servers in order until one responds.
 //!
-//! - After a failure, the next server is tried immediately. After no response, it is tried after a delay that doubles
-//!   each time.
+//! - If a server fails, the next server is tried immediately. If it does not respond, the next server is tried after a
+//!   delay that doubles each time.
 //! - At most [`CONCURRENT_CALLS_MAX`] requests are in flight. The oldest is abandoned to make room.
-//! - A server is retried only while another is keeping the call waiting.
+//! - A server is only retried while a request to another server is still pending.
 //! - If one server denies the agent, all others are queried immediately, and a denial by the majority is final.
 //! - A call completes within [`CALL_DEADLINE`].
 
@@ -34,7 +34,8 @@ pub enum CallFailure {
     /// The current bundle cannot verify the server. If that applies to most servers, the bundle is outdated and the
     /// call fails early.
     UnverifiedServer,
-    /// The agent is denied, or its bundle is already current. Accepted if most servers agree or none contradicts it.
+    /// The agent is denied, or its bundle is already current. This result is accepted if most servers agree or no
+    /// server contradicts it.
     NeedsConfirmation,
     /// Every server would reject the request.
     RequestRejected,
@@ -42,7 +43,7 @@ pub enum CallFailure {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ServerObservation {
-    /// It was sent a request because another server had not responded yet.
+    /// A hedged request was sent to this server because another server had not responded yet.
     HedgedRequestSent,
     /// It responded after this long.
     Answered(Duration),
@@ -54,7 +55,8 @@ pub(super) enum ServerObservation {
 /// Tries `servers` in order, as described in the module documentation.
 ///
 /// # Errors
-/// In order of precedence: a rejection of the request, a denial, an unverifiable server, or the last failure.
+/// Returns the highest-priority error: a rejected request, then a denial, then an unverifiable server, and otherwise
+/// the last failure.
 pub(super) async fn call_with_hedging<T, E, F>(
     servers: Vec<Address>,
     mut hedge_delays: HedgeDelays,
@@ -100,7 +102,8 @@ where
                     }
                     if !failures.is_final() && round.ask_next(&send_request) {
                         due = Instant::now() + hedge_delays.next_delay();
-                        // A dead server must not keep the others from contradicting the denial.
+                        // Query all remaining servers, so that a dead server cannot prevent the others from
+                        // contradicting the denial.
                         while failures.denial.is_some() && round.ask_next(&send_request) {}
                     }
                 }
@@ -214,7 +217,7 @@ struct Failures<E> {
     denial: Option<E>,
     stranger: Option<E>,
     of_server: Option<E>,
-    /// Number of servers in total, that denied the agent, and that could not be verified.
+    /// Server counts: the total, how many denied the agent, and how many could not be verified.
     servers: usize,
     denials: usize,
     strangers: usize,
@@ -251,16 +254,16 @@ impl<E: From<Status>> Failures<E> {
         self.of_request.is_some()
     }
 
-    /// Returns true if most servers deny the agent or cannot be verified. A server confirms a denial with a read index,
-    /// so one denial is correct unless that server is faulty. A majority is still required, because deleting an
+    /// Returns true if most servers deny the agent or cannot be verified. Servers confirm denials with a read index, so
+    /// a single denial is correct unless that server is faulty. A majority is still required, because deleting an
     /// identity by mistake is costly.
     const fn most_agree(&self) -> bool {
         let most = self.servers / 2;
         self.denials > most || self.strangers > most
     }
 
-    /// Returns true if the call should end once the hedge delay expires. Pending requests get that long, because a
-    /// rejection may only mean that another server has just processed the request.
+    /// Returns true if the call should end when the hedge delay expires. Pending requests are given until then, because
+    /// a rejection may only mean that another server has just processed the same request.
     fn ends_after_patience<F>(&self, round: &CallRound<F>) -> bool {
         let all_asked = round.fresh.is_empty();
         self.is_final() || (self.denial.is_some() && all_asked)

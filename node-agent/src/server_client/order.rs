@@ -1,7 +1,7 @@
-//! The order in which servers are tried, over the deduplicated configured and learned addresses.
+//! The order in which servers are tried. Covers both configured and learned addresses, with duplicates removed.
 //!
-//! The server that responded last is first. One that failed moves to the back, so that calls do not wait for it while
-//! another is available.
+//! The server that responded most recently is tried first. A server that fails is moved to the back, so that calls do
+//! not wait for it while others are available.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! Moves the agent to the nearest healthy server, and closes the connections that it no longer needs.
+//! Switches the agent to the nearest healthy server, and closes connections that are no longer needed.
 //!
-//! Servers are probed only after the update stream opened or the list of servers changed, and while
-//! a better server is unavailable. An agent that is in the right place sends nothing.
+//! Servers are only probed after the update stream opens or the server list changes, and while a better server is
+//! unavailable. An agent that is already connected to the best server sends no probes.
 
 use std::time::Duration;
 
@@ -16,16 +16,17 @@ use tonic_health::pb::{
 
 use super::{KnownServers, ServerClient, is_server_failure, ranking::NEAR_MARGIN};
 
-/// The first survey waits between half of this and all of it, so that it does not add handshakes to
-/// a mass enrolment or reconnection.
+/// The first survey is delayed by 50 to 100% of this value, so that it does not add handshakes during a mass enrolment
+/// or reconnection.
 const SURVEY_DELAY_FIRST: Duration = Duration::from_secs(30);
-/// An agent returns to a recovered server within this time.
+/// Maximum time before an agent switches back to a recovered server.
 pub(super) const SURVEY_DELAY_MAX: Duration = Duration::from_secs(120);
-/// How often a server is probed that has never responded. Its address may be unreachable from here.
+/// Maximum number of times to probe a server that has never responded, since its address may be unreachable from this
+/// node.
 const SURVEYS_OF_UNREACHED_MAX: u32 = 4;
-/// Time for a handshake and all samples, including a retransmission at 300 ms round trip.
+/// Probe timeout. It allows for a handshake and all samples, including one retransmission at a 300 ms round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The fastest sample counts. The first one may include the handshake.
+/// Number of samples per probe. The fastest is used, since the first may include the handshake.
 const PROBE_SAMPLES: usize = 4;
 
 /// Returns whether the server is ready, or an error if the request did not reach it.
@@ -43,9 +44,9 @@ pub(super) async fn check_health(channel: Channel) -> Result<bool, Status> {
 #[derive(PartialEq, Eq)]
 enum Placement {
     Best,
-    /// The best of the measured servers, but some have never responded.
+    /// The current server is the best of those measured, but some servers have never responded.
     BestKnown,
-    /// A better server exists. It is unavailable, or the stream has yet to move.
+    /// A better server exists, but it is unavailable or the stream has not switched to it yet.
     Displaced,
 }
 
@@ -65,7 +66,8 @@ impl KnownServers {
         self.ranking.needs_measurement(server) || better.any(|one| one == server)
     }
 
-    /// Makes failover try near servers first and `failed` ones last, without changing the first choice.
+    /// Sorts the fallback servers so that nearby servers come first and `failed` servers come last. The preferred
+    /// server is unchanged.
     fn sort_fallbacks(&mut self, ranked: &[Address], failed: &[Address]) {
         let first = self.order.all().first().cloned();
         for server in ranked.iter().rev() {
@@ -120,7 +122,7 @@ impl ServerClient {
         }
     }
 
-    /// Probes the servers that might be better than `current`, and requests a move to the best healthy one.
+    /// Probes the servers that might be better than `current`, and requests a switch to the best healthy server.
     async fn survey(&self, current: &Address) -> Placement {
         let servers = self.with(|known| {
             known.ranking.forget_all_but(known.order.all());
@@ -140,7 +142,8 @@ impl ServerClient {
                     None => failed.push(server.clone()),
                 }
             }
-            // No later server can be clearly nearer than this one, so on a LAN one probe is enough.
+            // None of the remaining servers can be significantly closer than this one, so a single probe is enough on a
+            // LAN.
             let is_usable = server == current || healthy.contains(server);
             if is_usable && self.round_trip(server).is_some_and(|at| at <= NEAR_MARGIN) {
                 break;
@@ -167,8 +170,8 @@ impl ServerClient {
         }
     }
 
-    /// Measures the round trip to a healthy server. Timing TCP connects would measure only the
-    /// distance to a proxy.
+    /// Measures the round-trip time to a healthy server. TCP connect time is not used, because behind a proxy it would
+    /// only measure the latency to the proxy.
     async fn probe(&self, server: &Address) -> Option<Duration> {
         let channel = self.channel(server);
         let sampling = async {

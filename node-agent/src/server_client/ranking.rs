@@ -1,7 +1,7 @@
-//! Ranks servers by round-trip time, and spreads agents evenly over those that are about equally near.
+//! Ranks servers by round-trip time, and distributes agents evenly across servers with similar latency.
 //!
-//! Ties are broken by rendezvous hashing with a seed of this agent's own. An added server therefore
-//! attracts its share of the agents, and no other agent moves.
+//! Ties are broken by rendezvous hashing with a per-agent seed. When a server is added, it therefore takes over its
+//! share of the agents, and all other agents stay where they are.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,9 +9,9 @@ use mintmark_runtime::network::Address;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-/// Round trips that differ by no more than this, plus a quarter, count as equal.
+/// Round-trip times are considered equal if they differ by at most 25% plus this margin.
 pub(super) const NEAR_MARGIN: Duration = Duration::from_millis(5);
-/// An older measurement is repeated the next time that the update stream opens.
+/// Measurements older than this are repeated the next time the update stream opens.
 const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Default)]
@@ -47,8 +47,8 @@ impl ServerRanking {
         measurement.is_none_or(|(_, at)| at.elapsed() > MEASUREMENT_AGE_MAX)
     }
 
-    /// This agent's order among equally near servers. The addresses that the cluster advertises come
-    /// first: any other one is an alias or a load balancer, and would give some server a double share.
+    /// Returns this agent's preference order for equally close servers. Advertised addresses come first, because any
+    /// other address is an alias or load balancer that would give a server a double share.
     pub(super) fn by_affinity(&self, servers: &[Address], advertised: &[Address]) -> Vec<Address> {
         let mut servers = servers.to_vec();
         servers.sort_by_cached_key(|server| {
@@ -58,8 +58,8 @@ impl ServerRanking {
         servers
     }
 
-    /// Sorts `by_affinity` into groups of equally near servers, the nearest group first and unmeasured
-    /// servers last. The `current` server gets twice the tolerance, so that noise does not move the agent.
+    /// Sorts `by_affinity` into groups of servers with similar latency, with the closest group first and unmeasured
+    /// servers last. The `current` server gets twice the tolerance, so that noise does not cause a switch.
     pub(super) fn by_distance(&self, by_affinity: &[Address], current: &Address) -> Vec<Address> {
         let (mut ranked, mut rest) = (Vec::new(), by_affinity.to_vec());
         while let Some(nearest) = rest.iter().filter_map(|one| self.round_trip(one)).min() {

@@ -1,7 +1,7 @@
 //! Parses and validates a server's update.
 //!
 //! An unparsable entry or federated bundle is treated as removed, since its previous version may have been withdrawn.
-//! If our own bundle is unparsable, the whole update is rejected.
+//! If our own bundle cannot be parsed, the whole update is rejected.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

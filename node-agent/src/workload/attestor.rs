@@ -140,8 +140,8 @@ pub enum PodNotAttested {
     Unavailable(String),
 }
 
-/// Permits that limit concurrent attestations per process and per user. Blocking work holds them until it finishes,
-/// even if the caller has gone. An attestor releases them before it waits for anything else.
+/// Permits that limit concurrent attestations per process and per user. Blocking work holds the permits until it
+/// finishes, even if the caller has disconnected. An attestor releases them before it waits for anything else.
 #[derive(Clone, Default, Debug)]
 pub struct AttestationSlot(Option<Arc<Vec<OwnedSemaphorePermit>>>);
 
@@ -152,8 +152,8 @@ impl AttestationSlot {
         Self(Some(Arc::new(permits)))
     }
 
-    /// Returns true if a process is waiting for the result, so that pending information is worth waiting for.
-    /// Diagnostics report only what is currently known.
+    /// Returns true if a process is waiting for the result, in which case attestors should wait for pending
+    /// information. Diagnostics report only what is currently known.
     #[must_use]
     pub fn has_waiting_caller(&self) -> bool {
         self.0.is_some()

@@ -12,7 +12,7 @@ const CONTAINER_DIGITS: usize = 64;
 const POD_DIGITS: usize = 32;
 /// Marks a path outside the agent's cgroup namespace, cgroup_namespaces(7).
 const PARENT_SEGMENT: &str = "..";
-/// System services that can contain pods, when the runtime is told to use the systemd driver but does not.
+/// System services under which pods can appear if the runtime is configured for the systemd driver but does not use it.
 const RUNTIMES: [&str; 5] = [
     "containerd.service",
     "crio.service",
@@ -75,7 +75,8 @@ impl ControlGroups {
     }
 
     /// Returns the IDs of the containers that the process may be in, outermost first, excluding those that contain the
-    /// agent. Any process can create a cgroup with such a name, so confirm with `Self::container_root_cgroups`.
+    /// agent. Any process can create a cgroup named like a container, so confirm each ID with
+    /// `Self::container_root_cgroups`.
     #[must_use]
     pub fn candidate_container_ids(&self, agent_cgroups: &Self) -> Vec<&str> {
         let mut found = Vec::new();
@@ -90,8 +91,8 @@ impl ControlGroups {
         found
     }
 
-    /// Returns the root cgroups of container `id` on this process's paths. They are the same for every process in the
-    /// container, and for no other.
+    /// Returns the root cgroups of container `id` within this process's cgroup paths. They are shared by every process
+    /// in the container, and by no process outside it.
     #[must_use]
     pub fn container_root_cgroups(&self, id: &str) -> Option<Self> {
         let roots = self.0.iter().filter_map(|(hierarchy, names)| {
@@ -167,7 +168,7 @@ fn is_hex(text: &str, length: usize) -> bool {
     text.len() == length && text.bytes().all(is_digit)
 }
 
-/// Returns true if a party other than the system may create cgroups under this one.
+/// Returns true if non-system processes may be able to create child cgroups under this cgroup.
 fn is_of_others(name: &str) -> bool {
     let is_service = name.ends_with(".service") && !RUNTIMES.contains(&name);
     is_service || name.ends_with(".scope") || name.starts_with("lxc") || container(name).is_some()

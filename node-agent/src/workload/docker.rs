@@ -1,8 +1,8 @@
 //! The `docker` workload attestor for Docker and Podman, with the default `docker:…` selectors of SPIRE's attestor.
 //!
-//! A process outside any container has no selectors and causes no request. Any process can name a cgroup after a
-//! container, so a container is accepted only if the process shares its root cgroups (`control_groups`) with the
-//! container's init process.
+//! A process outside any container gets no selectors, and the engine is not queried. Any process can name a cgroup
+//! after a container, so a container is accepted only if the process shares its root cgroups (`control_groups`) with
+//! the container's init process.
 
 use std::{
     collections::BTreeMap,
@@ -40,9 +40,10 @@ const RETRY_DELAYS: [Duration; 3] = [
 ];
 /// Maximum size of the response for one container.
 const ANSWER_MAX: usize = 4 << 20;
-/// Maximum number of candidate containers queried per process, since any process can nest cgroups with such names.
+/// Maximum number of candidate containers queried per process, since any process can create nested cgroups that are
+/// named like containers.
 const NESTED_CONTAINERS_MAX: usize = 4;
-/// Maximum number of containers cached for when the engine is unreachable.
+/// Maximum number of containers cached as a fallback in case the engine is unreachable.
 const KNOWN_CONTAINERS_MAX: usize = 1_024;
 
 /// Attests workloads by their Docker or Podman container.

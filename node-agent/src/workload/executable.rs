@@ -1,9 +1,9 @@
 //! Decides whether the path that the kernel reports for a process's executable refers to the same file for the agent.
 //! `procfs` and `path_lookup` do the lookups.
 //!
-//! A path is reported only if the agent finds the process's executable there, found it there earlier while this process
-//! ran it, or the file was opened there through one of the agent's own mounts. See
-//! `docs/decisions/0050-what-a-path-selector-names.md` for the rationale.
+//! A path is reported only in three cases: the agent finds the process's executable at that path, the agent found it
+//! there earlier while the same process was running it, or the file was opened at that path through one of the agent's
+//! own mounts. See `docs/decisions/0050-what-a-path-selector-names.md` for the rationale.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,7 @@ pub struct Executable {
 /// The reason why an executable has no path that is meaningful to the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum NoExecutablePath {
-    /// The agent finds a different file at the path, or none.
+    /// In the agent's view, the path refers to a different file or does not exist.
     #[error(
         "the agent sees a different file or no file at {}: the process has different mounts, as in a container; \
          select it by unix:sha256 and its user",
@@ -67,12 +67,12 @@ pub struct ExecutablePaths(Mutex<SeenProcess>);
 #[derive(Debug, Default)]
 struct SeenProcess {
     processes: BTreeMap<u32, ExecutableOrigin>,
-    /// The size at which exited processes are next removed: twice the number that remained last time, which bounds the
-    /// cache to twice the number of processes.
+    /// The cache size that triggers the next sweep of exited processes. It is twice the size after the last sweep,
+    /// which bounds the cache to twice the number of processes.
     sweep_at: usize,
 }
 
-/// The executable that a process was seen to run, and its path.
+/// The executable that a process was observed running, and its path.
 #[derive(PartialEq, Eq, Debug)]
 struct ExecutableOrigin {
     started_at: u64,
@@ -123,8 +123,8 @@ impl ExecutablePaths {
             return Err(NoExecutablePath::DifferentFileAtPath { path });
         }
         // If the file was opened through one of the agent's mounts on this path, the kernel reports the path as the
-        // agent sees it, and only a user with write access could have put it there. The suffix is certain to be the
-        // kernel's only if the file has no links left.
+        // agent sees it, and only a user with write access could have placed the file there. The suffix can be
+        // attributed to the kernel only if the file has no remaining links.
         let is_own = |mount_id: u64| way.mount_ids.contains(&mount_id);
         if place.hard_link_count == 0 && place.mount_id.is_some_and(is_own) {
             return Ok(path);

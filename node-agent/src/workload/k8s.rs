@@ -1,8 +1,8 @@
 //! The `k8s` workload attestor, with the default `k8s:…` selectors of SPIRE's attestor. `kubelet` fetches the pod list,
 //! and `pods` interprets it.
 //!
-//! A process outside any pod has no selectors and causes no request. A container is accepted only if exactly one pod
-//! lists it, and that pod matches the process's cgroups.
+//! A process outside any pod gets no selectors, and the kubelet is not queried. A container is accepted only if exactly
+//! one pod lists it, and that pod matches the process's cgroups.
 
 use std::{io, sync::Arc, time::Duration};
 

@@ -1,6 +1,6 @@
 //! Resolves an untrusted path in the agent's mount namespace, and identifies files and mounts for `executable`.
 //!
-//! A lookup follows no symbolic links, triggers no automounts, and blocks on no device other than the one given.
+//! A lookup never follows symbolic links, triggers automounts, or blocks on a device other than the given one.
 
 use std::{ffi::OsStr, io, os::fd::OwnedFd, path::Path};
 
@@ -43,8 +43,8 @@ pub struct FileLocation {
 pub struct ResolvedPath {
     /// The mounts whose roots are on the path.
     pub mount_ids: Vec<u64>,
-    /// The file at the end, which may be a symbolic link. `None` if there is none, or if finding it would require
-    /// following a link, automounting, or blocking on another device.
+    /// The final component of the path, which may be a symbolic link. `None` if it does not exist, or if reaching it
+    /// would require following a link, automounting, or blocking on another device.
     pub final_file: Option<FileLocation>,
 }
 
@@ -99,7 +99,7 @@ fn step(folder: &OwnedFd, name: &OsStr, may_wait: bool) -> Result<OwnedFd, Errno
         ResolveFlags::CACHED,
     ) {
         Err(Errno::AGAIN) if !may_wait => Err(Errno::AGAIN),
-        // The errors other than `EAGAIN` occur before Linux 5.12, or under a seccomp filter that does not know
+        // Errors other than `EAGAIN` occur before Linux 5.12, or under a seccomp filter that does not recognize
         // `openat2`.
         Err(Errno::AGAIN | Errno::NOSYS | Errno::INVAL | Errno::PERM) => {
             openat(folder, name, PATH_ONLY_FLAGS, Mode::empty())

@@ -49,8 +49,8 @@ pub struct FileId {
     pub ctime: (i64, i64),
 }
 
-/// The IDs that represent users and groups that are unmapped in the agent's user namespace, and that several may
-/// therefore share. `None` if all IDs are mapped, as on a host without user namespaces.
+/// The overflow IDs that stand in for users and groups not mapped in the agent's user namespace. Several accounts may
+/// therefore share them. `None` if all IDs are mapped, as on a host without user namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OverflowIds {
     /// The user ID of unmapped users.
@@ -64,7 +64,7 @@ pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
     /// Returns a process's user and group IDs.
     ///
     /// # Errors
-    /// If the process does not exist or is not accessible.
+    /// Fails if the process does not exist or is not accessible.
     fn ids(&self, pid: u32) -> io::Result<ProcessIds>;
     /// Returns a process's start time, which distinguishes it from earlier ones with the same PID.
     ///
@@ -136,7 +136,7 @@ impl OsProcessInfo {
         self.root.join(pid.to_string()).join(name)
     }
 
-    /// Checks that `/proc` belongs to the agent's PID namespace, in which sockets report their peers' PIDs.
+    /// Checks that `/proc` belongs to the agent's PID namespace, which is the namespace that socket peer PIDs refer to.
     fn check_namespace(&self) -> io::Result<()> {
         let own = readlink(&self.root.join("self"));
         if own.is_ok_and(|own| own != *std::process::id().to_string()) {

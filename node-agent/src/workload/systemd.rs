@@ -1,7 +1,8 @@
 //! The `systemd` workload attestor, with the same selectors as SPIRE's: `id` and `fragment_path`.
 //!
-//! It asks systemd over the system bus, because only systemd knows a unit's file. It connects on first use, subscribes
-//! to nothing and caches nothing, so a reused PID or a restarted unit cannot yield stale selectors.
+//! The attestor queries systemd over the system bus, because a unit's file path is only available from systemd. It
+//! connects on first use and has no subscriptions or cache, so a reused PID or a restarted unit cannot yield stale
+//! selectors.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -105,7 +106,7 @@ impl SystemdAttestor {
         })
     }
 
-    /// Returns the shared connection. Connects if there is none, or if it is the one that `failed`.
+    /// Returns the shared connection, reconnecting if there is none or if it is the connection passed as `failed`.
     async fn connection(&self, failed: Option<&Connection>) -> Result<Connection, LookupError> {
         let mut shared = self.connection.lock().await;
         let is_same = |a: &Connection, b: &Connection| {
@@ -116,7 +117,8 @@ impl SystemdAttestor {
             return Ok(connection.clone());
         }
         let connection = bus::connect(&*self.network, &self.socket).await?;
-        // From another namespace, our PIDs would name unrelated processes, and workloads would get their selectors.
+        // If the bus is in another PID namespace, our PIDs would refer to unrelated processes, and workloads would get
+        // those processes' selectors.
         if own_pid_on_bus(&connection).await? != std::process::id() {
             return Err(LookupError::OtherPidNamespace);
         }
@@ -165,7 +167,7 @@ impl WorkloadAttestor for SystemdAttestor {
         attestation_slot: AttestationSlot,
     ) -> Result<AttestedProcess, AttestError> {
         drop(attestation_slot);
-        // To systemd, PID 0 means the caller, so it would return the agent's own unit.
+        // systemd interprets PID 0 as the caller, and would return the agent's own unit.
         if pid == 0 {
             return Err(AttestError::OtherPidNamespace);
         }

@@ -36,8 +36,8 @@ pub struct UnixOptions {
     pub hash_size_max: Option<u64>,
 }
 
-/// Default size limit for hashing. A sparse file of any size costs nothing to create, and running it would keep the
-/// agent reading.
+/// Default size limit for hashing. Without a limit, a user could run a huge sparse file, which is free to create, and
+/// keep the agent busy reading it.
 pub const HASH_SIZE_MAX: u64 = 1 << 30;
 
 impl Default for UnixOptions {

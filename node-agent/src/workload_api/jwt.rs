@@ -1,10 +1,10 @@
 //! `FetchJWTSVID`, which returns one token per identity of the caller, and `ValidateJWTSVID`, which uses only the
 //! bundles that the caller may see.
 //!
-//! Another workload's identity gets the same response as a nonexistent one (WLA-32). A token is returned only if the
-//! caller is still entitled to it at that moment, however long issuance took. A request for an operator's identity
-//! returns a delegated token if that operator has granted a delegation. Caching is in `cache::jwt_svids`, and the
-//! JWT-SVID rules in `mintmark_identity::svid::jwt`.
+//! A request for another workload's identity gets the same response as a request for a nonexistent identity (WLA-32). A
+//! token is returned only if the caller is still entitled to it once issuance completes. A request for an operator's
+//! identity returns a delegated token if that operator has granted a delegation. Caching is in `cache::jwt_svids`, and
+//! the JWT-SVID rules are in `mintmark_identity::svid::jwt`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -72,7 +72,7 @@ impl JwtSvidQuery {
 /// Returns a token for each requested identity.
 ///
 /// # Errors
-/// If the caller has no matching identity, or issuance fails.
+/// Fails if the caller has no matching identity, or if issuance fails.
 pub async fn fetch_jwt_svids(
     local_api: &LocalApiState,
     mut caller: AttestedCaller,
@@ -130,18 +130,18 @@ pub(super) fn can_delegate(id: &SpiffeId, state: &AgentState) -> bool {
     id.operator().is_some() && id.is_member_of(&state.trust_domain)
 }
 
-/// A token with which a workload acts on an operator's behalf.
+/// A token that allows a workload to act on an operator's behalf.
 #[derive(Debug)]
 pub(super) struct OnBehalfOfToken {
     pub(super) svid: Jwtsvid,
     pub(super) expires_at: Timestamp,
 }
 
-/// Returns a token for the caller's first identity that has a delegation from `delegator`. It is not cached, so ending
-/// a delegation takes effect with the next request.
+/// Returns a token for the caller's first identity that has a delegation from `delegator`. The token is not cached, so
+/// revoking a delegation takes effect on the next request.
 ///
 /// # Errors
-/// If none of the caller's identities has a delegation, or issuance fails.
+/// Fails if none of the caller's identities has a delegation, or if issuance fails.
 pub(super) async fn fetch_delegated_svid(
     local_api: &LocalApiState,
     caller: &mut AttestedCaller,
@@ -211,8 +211,8 @@ fn hand_out(
     })
 }
 
-/// An issuer with a per-user rate limit. Each new token is a permanent audit event, and one user must not starve
-/// others.
+/// An issuer with a per-user rate limit. The limit is needed because each new token creates a permanent audit event,
+/// and one user must not starve others.
 #[derive(Debug)]
 struct RateLimitedIssuer<'a> {
     issuer: &'a dyn SvidIssuer,

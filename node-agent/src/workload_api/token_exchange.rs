@@ -1,7 +1,8 @@
 //! The RFC 8693 token endpoint, `POST /token` on the public socket, for HTTP clients that act on an operator's behalf.
 //!
-//! The calling workload is identified by the kernel, never by the request. Nothing is read or attested without the
-//! Workload Endpoint's security header. The servers check the delegation, and `jwt` fetches the token.
+//! The calling workload is identified by the kernel, never by the request's contents. Requests without the Workload
+//! Endpoint's security header are rejected before anything is read or attested. The servers check the delegation, and
+//! `jwt` fetches the token.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -26,8 +27,8 @@ use crate::{grpc_status, local_api::LocalApiState};
 const TOKEN_EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
 const JWT: &str = "urn:ietf:params:oauth:token-type:jwt";
 const ACCESS_TOKEN: &str = "urn:ietf:params:oauth:token-type:access_token";
-/// The subject's token type. Operators delegate in advance and give the workload no token, so the subject is a SPIFFE
-/// ID.
+/// The subject token type. The subject is a SPIFFE ID, because operators delegate in advance and do not pass a token to
+/// the workload.
 const SPIFFE_ID: &str = "urn:mintmark:token-type:spiffe-id";
 
 /// Maximum size of the form. A SPIFFE ID is at most 2 KiB.

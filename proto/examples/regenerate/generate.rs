@@ -62,8 +62,8 @@ const MINTMARK: &[&str] = &[
     "mintmark/state/v1/state.proto",
 ];
 
-/// Messages whose derived `Debug` would print a key or token, and which `src/redacted.rs` implements instead. An entry
-/// also covers the message's oneofs.
+/// Messages whose derived `Debug` would print a key or token. `src/redacted.rs` implements `Debug` for them instead.
+/// Each entry also covers the message's oneofs.
 const SECRET: &[&str] = &[
     ".X509SVID",
     ".JWTSVID",

@@ -2,8 +2,8 @@
 //!
 //! Our servers differ from tonic's in two ways, both of which save compile time and code size:
 //!
-//! - Traits use native `async fn`. With the lifetime bounds of `async_trait`, the compiler proves again for each method
-//!   that the whole server is `Send` and `Sync`.
+//! - Traits use native `async fn`. The lifetime bounds added by `async_trait` would make the compiler re-check for
+//!   every method that the whole server is `Send` and `Sync`.
 //! - A server is only a routing table. Requests are handled by `src/server.rs` and `src/unary.rs`.
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};

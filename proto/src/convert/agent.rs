@@ -1,7 +1,7 @@
 //! Converts attested nodes (`mintmark.state.v1.AttestedNode`) for SPIRE's API.
 //!
-//! An absent mask selects every field, and the ID is always included. A banned agent has no serial number, because that
-//! is how SPIRE's clients detect a ban.
+//! An absent mask selects every field, and the ID is always included. Banned agents have an empty serial number,
+//! because SPIRE clients use that to detect a ban.
 
 use mintmark_identity::clock::Timestamp;
 
@@ -63,7 +63,7 @@ pub fn mask_spire_agent(agent: &mut types::Agent, mask: &types::AgentMask) {
     agent.can_reattest &= mask.can_reattest;
 }
 
-/// Formats a serial number in decimal, as SPIRE does. An absent one gives an empty string.
+/// Formats a serial number in decimal, as SPIRE does. Returns an empty string if there is no serial number.
 fn decimal(field: &str, serial: &[u8]) -> Result<String, ConvertError> {
     if serial.is_empty() {
         return Ok(String::new());

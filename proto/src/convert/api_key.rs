@@ -1,6 +1,6 @@
 //! Converts API keys to and from `mintmark.state.v1.ApiKey` and `KeyedSecret`.
 //!
-//! Records are assumed to have been written by the same rules, which `mintmark_governance::api_key` defines.
+//! Records are assumed to already satisfy the rules defined in `mintmark_governance::api_key`.
 
 use mintmark_governance::api_key::{ApiKey, HashedSecret};
 use mintmark_governance::operator::OperatorId;

@@ -1,7 +1,7 @@
 //! Converts operators, grants and roles to and from their `mintmark.state.v1` records.
 //!
-//! Records are assumed to have been written by the same rules, which `mintmark_governance::grant` and `::operator`
-//! define. Sets are written in sorted order.
+//! Records are assumed to already satisfy the rules defined in `mintmark_governance::grant` and `::operator`. Sets are
+//! written in sorted order.
 
 use mintmark_governance::grant::{Grant, GrantId};
 use mintmark_governance::operator::{Operator, OperatorId};

@@ -8,7 +8,7 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use super::{ConvertError, FieldProblem, required, seconds};
 use crate::spire::types;
 
-/// An X.509-SVID with the metadata that a client needs without parsing it.
+/// An X.509-SVID and its metadata, so that clients do not need to parse the certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct X509SvidRecord {
     /// DER certificates, leaf first; at least one.
@@ -21,7 +21,7 @@ pub struct X509SvidRecord {
     pub hint: String,
 }
 
-/// A JWT-SVID with the metadata that a client needs without parsing it.
+/// A JWT-SVID and its metadata, so that clients do not need to parse the token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JwtSvidRecord {
     /// Compact JWS.
@@ -107,7 +107,7 @@ impl TryFrom<types::Jwtsvid> for JwtSvidRecord {
     }
 }
 
-/// Builds the API response for a new join token, which is the only time that its value is revealed.
+/// Builds the API response for a new join token. This is the only time that the token's value is revealed.
 #[must_use]
 pub fn join_token_to_spire(token: &str, expires_at: Timestamp) -> types::JoinToken {
     types::JoinToken {

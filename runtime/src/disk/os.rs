@@ -1,8 +1,8 @@
 //! The operating system's disk.
 //!
-//! An acknowledged write is on the device, including its directory entry, because every call that creates, renames or
-//! removes a file also syncs the directory. Files are created with their final mode, never readable first and
-//! restricted later. `redb` is responsible for its own durability.
+//! An acknowledged write is durable, including its directory entry, because every call that creates, renames or removes
+//! a file also syncs the directory. Files are created with their final mode, so they are never temporarily exposed.
+//! `redb` is responsible for its own durability.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -139,7 +139,8 @@ impl Disk for OsDisk {
     }
 
     fn find_insecure_folder(&self, path: &Path) -> Option<InsecureFolder> {
-        // The path as written covers the owners of symbolic links, and the canonical path those of their targets.
+        // Check both the original path, for the owners of symbolic links, and the canonical path, for the owners of
+        // their targets.
         let real = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut folders = path.ancestors().chain(real.ancestors());
         folders.find_map(|folder| foreign(folder, folder == path || folder == real))
@@ -241,7 +242,7 @@ impl Disk for OsDisk {
     fn open_device(&self, path: &Path) -> io::Result<Box<dyn Device>> {
         let file_type = std::fs::metadata(path)?.file_type();
         if file_type.is_socket() {
-            // The kernel limits how long a device may take; an emulator needs its own limit.
+            // The kernel enforces a timeout for real devices, but an emulator needs an explicit timeout.
             let timeout = Some(std::time::Duration::from_secs(60));
             let stream = std::os::unix::net::UnixStream::connect(path)?;
             stream.set_read_timeout(timeout)?;
@@ -338,8 +339,8 @@ fn open_secret(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Evicts a file's clean pages from the page cache. After a failed sync they hold data that never reached the device
-/// and that no later sync will write, so a reopened store must read from the device.
+/// Evicts a file's clean pages from the page cache. After a failed sync, these pages hold data that never reached the
+/// device and will not be written by a later sync, so a reopened store must read from the device.
 fn read_from_device(file: &File) {
     if let Err(error) = platform::evict_cached_pages(file) {
         tracing::debug!(%error, "failed to evict the file from the page cache");

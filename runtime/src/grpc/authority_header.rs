@@ -17,7 +17,7 @@ pub(super) use self::stream::filter_authority;
 use super::hpack::{DEFAULT_TABLE_SIZE, Decoder, HeaderField, HpackError};
 use super::preface::PREFACE;
 
-/// The replacement for an invalid authority. Nothing on a Unix socket reads it.
+/// The replacement for an invalid authority. The value is never used on Unix sockets.
 pub const PLACEHOLDER_AUTHORITY: &str = "localhost";
 
 /// Maximum payload of a frame, both read and written. This is the default of RFC 9113 section 6.5.2, which the server
@@ -26,14 +26,14 @@ pub(super) const FRAME_SIZE_MAX: u32 = 16_384;
 const PAYLOAD_MAX: usize = FRAME_SIZE_MAX as usize;
 
 /// Header lists of up to this multiple of the limit are still decoded, so that the library can reject them with a
-/// status. Larger ones close the connection. The library uses the same factor.
+/// status. Larger lists cause the connection to be closed. The library uses the same factor.
 const LIST_ABUSE_FACTOR: usize = 4;
 
-/// Maximum number of CONTINUATION frames per block. One suffices for any list within the limit, and the library accepts
-/// six.
+/// Maximum number of CONTINUATION frames per block. Any header list within the limit needs at most one, and the library
+/// accepts six.
 const CONTINUATIONS_MAX: usize = 8;
 
-/// Buffer capacity retained between header blocks, few of which are larger.
+/// Buffer capacity retained between header blocks. Most blocks fit within this size.
 const RETAINED_BUFFER_MAX: usize = 4096;
 
 const HEAD_LEN: usize = 9;
@@ -93,9 +93,9 @@ impl From<HpackError> for AuthorityFilterError {
 
 /// Filters the client-to-server bytes of one connection.
 ///
-/// Every header block is decoded, because each can change the HPACK state. Until an authority is replaced, blocks are
-/// forwarded unchanged and the server's dynamic table tracks the client's. From then on, all blocks are re-encoded
-/// without any table, so the server's stale table no longer matters.
+/// Every header block is decoded, because any block can change the HPACK state. Until an authority is replaced, blocks
+/// are forwarded unchanged and the server's dynamic table stays in sync with the client's. After that, all blocks are
+/// re-encoded without table references, so the server's stale table no longer matters.
 #[derive(Debug)]
 pub struct AuthorityFilter {
     frame_position: FramePosition,
@@ -189,11 +189,11 @@ impl AuthorityFilter {
         }
     }
 
-    /// Consumes the client's next bytes, and appends those that are ready for the server to `out`.
+    /// Consumes the next bytes from the client, and appends any output that is ready for the server to `out`.
     ///
     /// # Errors
-    /// If the connection must be closed. `out` then has everything before the offending frame, and all further calls
-    /// fail too.
+    /// Fails if the connection must be closed. In that case, `out` contains everything before the offending frame, and
+    /// all subsequent calls also fail.
     pub fn push(
         &mut self,
         mut bytes: &[u8],

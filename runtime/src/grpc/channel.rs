@@ -1,8 +1,8 @@
 //! gRPC client channels over the [`Network`] abstraction.
 //!
-//! Connecting has a timeout, and every call has a deadline for the start of its response. The TLS configuration is
-//! fetched for each connection, so a rotated certificate takes effect with the next one. Retries are left to the
-//! caller.
+//! Connection attempts have a timeout, and every call has a deadline for the start of its response. The TLS
+//! configuration is fetched for each connection, so a rotated certificate takes effect on the next connection. Retries
+//! are left to the caller.
 
 use std::fmt;
 use std::io;
@@ -86,7 +86,7 @@ pub fn create_channel(
     options: ChannelOptions,
 ) -> Channel {
     let endpoint = endpoint(&target)
-        // The dialer limits its own two steps; this also covers the HTTP/2 handshake.
+        // The dialer has a timeout for each of its two steps. This overall timeout also covers the HTTP/2 handshake.
         .connect_timeout(options.connect_timeout.saturating_mul(3))
         .timeout(options.response_timeout)
         .http2_keep_alive_interval(options.keep_alive_interval)
@@ -103,7 +103,7 @@ pub fn create_channel(
     }))
 }
 
-/// Builds the endpoint, which only determines the requests' authority. The dialer ignores it.
+/// Builds the endpoint. It is only used to set the authority of requests, and is ignored by the dialer.
 fn endpoint(target: &DialTarget) -> Endpoint {
     let (authority, scheme) = match target {
         DialTarget::Tcp { address, tls } => {

@@ -150,7 +150,7 @@ impl Decoder {
     }
 }
 
-/// Buffer capacity retained for strings, few of which are larger.
+/// Buffer capacity retained for strings. Most strings fit within this size.
 const RETAINED_STRING_MAX: usize = 1024;
 
 /// The unread part of a block.

@@ -1,7 +1,7 @@
-//! The gRPC health and reflection services, which every listener has.
+//! The gRPC health and reflection services, which are available on every listener.
 //!
-//! A listener reports that it is not serving until told otherwise. Reflection lists only the services that the listener
-//! actually has.
+//! A listener reports that it is not serving until it is marked as ready. Reflection lists only the services that are
+//! actually served on the listener.
 
 use futures_util::FutureExt as _;
 use tonic::service::Routes;
@@ -11,8 +11,8 @@ use tonic_health::server::HealthReporter;
 use tonic_reflection::pb::v1::server_reflection_server::SERVICE_NAME as REFLECTION_V1;
 use tonic_reflection::pb::v1alpha::server_reflection_server::SERVICE_NAME as REFLECTION_V1ALPHA;
 
-/// Maximum size of an unauthenticated health or reflection request, which holds the name of a service, file or symbol.
-/// Reflection echoes it in its response.
+/// Maximum size of an unauthenticated health or reflection request. These requests contain only a service, file or
+/// symbol name. Reflection echoes the request in its response.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
 
 /// Reflection could not be set up because a descriptor set is corrupt.
@@ -47,7 +47,7 @@ impl ServiceHealth {
 pub fn with_health(routes: Routes, services: &'static [&'static str]) -> (Routes, ServiceHealth) {
     let (reporter, server) = tonic_health::server::health_reporter();
     let health = ServiceHealth { reporter, services };
-    // tonic's reporter starts as serving. It is not shared yet, so this completes immediately.
+    // tonic's reporter is initially set to serving. The reporter is not shared yet, so this call completes immediately.
     health.set_serving(false).now_or_never();
     let server = server.max_decoding_message_size(REQUEST_BYTES_MAX);
     (routes.add_service(server), health)

@@ -1,7 +1,7 @@
 //! Detects idle gRPC connections, which [`crate::serve`] then closes.
 //!
 //! A call is open until the last byte of its response is sent, so a stream keeps its connection alive even if it is
-//! silent for hours.
+//! idle for hours.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ impl OpenCalls {
         OpenCall(self.clone())
     }
 
-    /// Returns once there is no first call within `first_call_timeout`, or no further call within
-    /// `between_calls_timeout` after the last one ended.
+    /// Returns if the first call does not arrive within `first_call_timeout`, or if no new call arrives within
+    /// `between_calls_timeout` after the last call ended.
     pub(super) async fn wait_until_idle(
         &self,
         first_call_timeout: Duration,

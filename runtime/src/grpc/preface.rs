@@ -1,7 +1,7 @@
 //! Distinguishes HTTP/2 from HTTP/1.1 by the first bytes of a connection.
 //!
-//! Unlike hyper, this applies a timeout, so that a silent peer cannot hold a connection slot forever. The returned
-//! stream replays the bytes that were read.
+//! Unlike hyper, this applies a timeout, so that a peer that sends nothing cannot hold a connection slot forever. The
+//! returned stream replays the bytes that were read.
 
 use std::io;
 use std::pin::Pin;

@@ -1,13 +1,13 @@
 //! Limits the memory of incoming requests to [`crate::serve::ConnectionLimits`]. Individual services may have lower
 //! limits.
 //!
-//! hyper forwards every byte and reopens the flow-control window, while a service buffers a whole message, and
-//! allocates for it as soon as it sees the length. This layer sits between the two, and charges a message to its
-//! connection and client before the service sees its length.
+//! hyper forwards every byte and reopens the flow-control window, but a service buffers each message in full and
+//! allocates memory for it as soon as it reads the length prefix. This layer sits between them and charges each message
+//! to its connection and client before the service reads the length.
 //!
-//! A message over the limit is rejected instead of delayed, because waiting bytes would fill the window that all calls
-//! on the connection share. The first message of a call, and any message that has started, must arrive within a
-//! deadline. A call may be idle between messages indefinitely.
+//! A message that exceeds the limit is rejected rather than delayed, because its pending bytes would fill the
+//! flow-control window that all calls on the connection share. The first message of a call, and any partially received
+//! message, must arrive within a deadline. A call may be idle between messages indefinitely.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,7 +42,8 @@ pub(super) struct MessageLimits {
 pub(super) struct CallMemoryReservation {
     /// The fixed cost of the call and its headers.
     own: usize,
-    /// The fixed cost plus the largest message, whose buffer is not released until the call ends.
+    /// The fixed cost plus the size of the largest message, because the message buffer is not released until the call
+    /// ends.
     reserved_bytes: Mutex<ReservedBytes>,
     slot: Arc<ConnectionSlot>,
     limits: MessageLimits,
@@ -118,7 +119,7 @@ fn exhausted(metrics: &ListenerMetrics, whose: &'static str) -> Status {
 
 /// A request body that enforces the limits between HTTP/2 and a service.
 pub(super) struct RequestBody<B> {
-    /// Dropped at the end or on an error, so that HTTP/2 releases its buffered data.
+    /// Dropped at the end of the stream or on an error, so that HTTP/2 releases its buffered data.
     body: Option<B>,
     call: Arc<CallMemoryReservation>,
     place: MessagePosition,

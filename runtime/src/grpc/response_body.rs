@@ -1,9 +1,9 @@
 //! Limits the memory of responses that clients have not read yet.
 //!
-//! HTTP/2 sends a response only as fast as the client reads it, so a client that never reads would make the server hold
-//! the data indefinitely. This layer charges each part of a response to its connection and client until it is sent,
-//! under the same limits as requests ([`super::request_body`]). The first part is produced eagerly, so that it cannot
-//! wait unaccounted. A call that exceeds a limit is ended.
+//! HTTP/2 sends a response only as fast as the client reads it, so a client that never reads could make the server
+//! buffer the data indefinitely. This layer charges each part of a response to its connection and client until it is
+//! sent, using the same limits as for requests ([`super::request_body`]). The first part is produced eagerly, so that
+//! its memory is always accounted for. A call that exceeds a limit is aborted.
 
 use std::future::poll_fn;
 use std::pin::Pin;

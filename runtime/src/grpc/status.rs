@@ -33,7 +33,7 @@ pub fn is_certificate_rejected(status: &Status) -> bool {
     matches!(tls_error(status), Some(Error::AlertReceived(_)))
 }
 
-/// Returns true if the server ended the handshake because it has no certificate to present.
+/// Returns true if the server aborted the handshake because it has no certificate to present.
 #[must_use]
 pub fn is_server_without_certificate(status: &Status) -> bool {
     tls_error(status) == Some(&Error::AlertReceived(AlertDescription::AccessDenied))

@@ -1,6 +1,6 @@
 //! Parses HTTP and HTTPS URLs for [`super::web`] and [`super::client`].
 //!
-//! A [`WebAddress`] may receive secrets, so it must use TLS or loopback. Its query may contain a secret too, and is
+//! Secrets may be sent to a [`WebAddress`], so it must use TLS or loopback. Its query may also contain a secret and is
 //! never displayed.
 
 use std::fmt;
@@ -10,7 +10,7 @@ use ::http::Uri;
 
 use crate::network::Address;
 
-/// A URL that is safe for secrets: `https://…`, or `http://…` on loopback.
+/// A URL that secrets can safely be sent to: `https://…`, or `http://…` on loopback.
 pub type WebAddress = WebLocation<PathWithQuery>;
 
 /// The `https://…` or `http://…` base URL of public, self-authenticating data, such as a log or a witness.

@@ -1,7 +1,7 @@
 //! An HTTP/1.1 client that uses one connection per request.
 //!
-//! A buffered response is limited in size and time. This is the transport only: it has no proxy, retries or
-//! redirects, which suits local services. Requests to third parties use [`super::web`].
+//! Buffered responses are subject to a size limit and a timeout. This client provides only the transport, without
+//! proxies, retries or redirects, and is intended for local services. Requests to third parties use [`super::web`].
 
 use std::fmt;
 use std::io;
@@ -59,7 +59,7 @@ pub enum HttpError {
         /// The underlying I/O or TLS error.
         source: io::Error,
     },
-    /// The connection broke, or the server does not use HTTP.
+    /// The connection failed, or the server does not speak HTTP.
     #[error("{target} returned an invalid or incomplete HTTP response")]
     ConnectionBroken {
         /// The target address.
@@ -109,8 +109,8 @@ impl HttpError {
 }
 
 impl HttpClient {
-    /// Sends a request and returns the response, whatever its status. The request's URI is the path, unless the target
-    /// is a proxy. `Host` is set, and `User-Agent` if it is missing.
+    /// Sends a request and returns the response, regardless of its status. The request URI is the path, unless the
+    /// target is a proxy. Sets `Host`, and also sets `User-Agent` if it is missing.
     ///
     /// # Errors
     /// [`HttpError`] if no complete response is received.

@@ -1,7 +1,7 @@
 //! Lists of hosts in the syntax of `NO_PROXY`.
 //!
-//! There is no standard, so this accepts what Go and curl accept: names, which include their subdomains, addresses,
-//! CIDR ranges and `*`, optionally with a port, separated by commas or white space.
+//! There is no standard syntax, so this accepts the same forms as Go and curl: domain names (which also match
+//! subdomains), IP addresses, CIDR ranges and `*`. Items may have a port and are separated by commas or whitespace.
 
 use std::net::IpAddr;
 

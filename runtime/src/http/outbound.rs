@@ -1,7 +1,7 @@
 //! Settings for connections to third parties: proxies, additional CAs, and hosts that may use TLS 1.2.
 //!
-//! They are read from the environment once and reach the client through [`crate::Host`]. Connections between
-//! Mintmark's own components never use them.
+//! The settings are read from the environment once and passed to the client through [`crate::Host`]. They never apply
+//! to connections between Mintmark's own components.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub struct OutboundSettings {
 }
 
 impl OutboundSettings {
-    /// Reads the settings. An invalid proxy fails only the requests that would use it.
+    /// Reads the settings. An invalid proxy setting only causes errors for the requests that would use that proxy.
     #[must_use]
     pub fn from_environment(environment: &Environment) -> Self {
         let first = |names: &[&'static str]| {
@@ -53,7 +53,7 @@ impl OutboundSettings {
         self.tls12_hosts.contains(address)
     }
 
-    /// Describes each setting that cannot take effect, followed by a semicolon and the next step.
+    /// Describes each setting that cannot take effect. Each description is followed by a semicolon and a suggested fix.
     #[must_use]
     pub fn problems(&self, disk: &dyn Disk) -> Vec<String> {
         let proxies = [&self.https_proxy, &self.http_proxy].into_iter().flatten();
@@ -105,8 +105,8 @@ impl OutboundSettings {
     }
 }
 
-/// Returns true for loopback and for metadata services. A proxy would reach its own instead of this host's, and would
-/// see the credentials in transit.
+/// Returns true for loopback addresses and metadata services. A proxy would resolve these to its own host instead of
+/// this host, and would see the credentials in transit.
 fn is_host_local(address: &Address) -> bool {
     const AWS_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
     let name = normalized_name(address.host());

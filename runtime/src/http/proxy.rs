@@ -1,4 +1,4 @@
-//! HTTP proxies: their URLs, `CONNECT` tunnels, and the private-address guard for requests that go through one.
+//! HTTP proxy support: proxy URLs, `CONNECT` tunnels, and the private-address check for proxied requests.
 //!
 //! A proxy's URL may contain a password, so errors show only its host and port.
 
@@ -29,9 +29,10 @@ use crate::tls::web::third_party_config;
 
 /// Maximum size of the response to `CONNECT`.
 const RESPONSE_HEAD_MAX: usize = 16 * 1024;
-/// Where only the proxy can resolve external names, the local resolver may never respond.
+/// Timeout for local DNS lookups. On networks where only the proxy can resolve external names, the local resolver may
+/// never respond.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Domains that are reserved for private networks, or commonly used there.
+/// Domains that are reserved for, or commonly used on, private networks.
 const PRIVATE_DOMAINS: [&str; 6] = [
     ".internal",
     ".local",
@@ -95,7 +96,7 @@ impl Proxy {
         Ok(DialTarget::tcp(self.address.clone(), tls))
     }
 
-    /// Returns a network whose connections are tunnels through this proxy.
+    /// Returns a network that tunnels its connections through this proxy.
     pub(crate) fn tunnel(
         &self,
         host: &Host,
@@ -128,7 +129,8 @@ impl Proxy {
 }
 
 fn basic_authorization(credentials: &str) -> Option<HeaderValue> {
-    // The form decoder is a percent decoder, once its own special characters are escaped.
+    // Escape the characters that are special in form encoding, so that the form decoder acts as a plain percent
+    // decoder.
     let escaped = credentials.replace('+', "%2B").replace('&', "%26");
     let escaped = escaped.replace('=', "%3D");
     let (decoded, _) = form_urlencoded::parse(escaped.as_bytes()).next()?;
@@ -194,7 +196,7 @@ impl Network for Tunnel {
     }
 }
 
-/// Reads the response to `CONNECT` byte by byte, so that nothing of the tunnel is consumed.
+/// Reads the response to `CONNECT` one byte at a time, to avoid consuming any tunneled data.
 async fn read_status(stream: &mut BoxStream) -> io::Result<StatusCode> {
     let mut head = Vec::new();
     let mut byte = [0];
@@ -218,8 +220,8 @@ async fn read_status(stream: &mut BoxStream) -> io::Result<StatusCode> {
 
 /// Refuses a destination that is known to be private, before a proxy is asked to connect to it.
 ///
-/// The proxy resolves the name again, so one private result is enough to refuse. A name that this host cannot resolve
-/// passes, because many networks leave external names to the proxy.
+/// The proxy resolves the name again, so the destination is rejected if any of its addresses is private. Names that
+/// cannot be resolved locally are allowed, because on many networks only the proxy can resolve external names.
 pub(super) async fn check_public(network: &dyn Network, address: &Address) -> io::Result<()> {
     let name = normalized_name(address.host());
     // The URL parser also recognizes the decimal, octal and hexadecimal forms of an IPv4 address.

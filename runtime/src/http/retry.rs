@@ -10,12 +10,12 @@ use mintmark_identity::clock::Timestamp;
 pub struct Retries {
     /// Maximum number of attempts, including the first.
     pub attempts: u32,
-    /// Time from the start of the first attempt after which no retry continues.
+    /// Overall time limit for retries, measured from the start of the first attempt.
     pub within: Duration,
 }
 
 impl Retries {
-    /// A single attempt, for requests that are not idempotent and for callers with their own schedule.
+    /// A single attempt, for requests that are not idempotent and for callers that implement their own retries.
     pub const NONE: Self = Self {
         attempts: 1,
         within: Duration::ZERO,

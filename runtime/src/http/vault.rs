@@ -27,7 +27,7 @@ impl VaultApi {
     /// Posts `body` to a path under `/v1/`, or reads the path if there is no body. Follows a standby's redirect.
     ///
     /// # Errors
-    /// If there is no response. An HTTP error status is returned as a response.
+    /// Fails if no response is received. An HTTP error status is returned as a normal response.
     pub async fn send(
         &self,
         path: &str,
@@ -78,7 +78,7 @@ fn encode_path(path: &str) -> String {
     path.bytes().map(encode).collect()
 }
 
-/// Returns the errors and warnings in a response, without the headings that count them.
+/// Returns the errors and warnings in a response, without their count headings.
 #[must_use]
 pub fn response_messages(body: &[u8]) -> Vec<String> {
     #[derive(Default, Deserialize)]

@@ -1,7 +1,7 @@
 //! The HTTP client for all requests to third parties, from the CLI, the agent and the server.
 //!
-//! It applies the host's [outbound settings](super::outbound), retries temporary failures, and explains TLS failures.
-//! Every request is limited in time and size. Redirects are followed only on request.
+//! The client applies the host's [outbound settings](super::outbound), retries temporary failures, and explains TLS
+//! failures. Every request has a timeout and a size limit. Redirects are only followed if the caller opts in.
 
 use std::io;
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub enum WebError {
 }
 
 impl WebError {
-    /// Returns true if a retry may succeed without a change to any configuration.
+    /// Returns true if a retry may succeed without any configuration change.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         use io::ErrorKind::{InvalidData, InvalidInput, PermissionDenied};
@@ -111,7 +111,7 @@ impl WebClient {
     /// Sends a GET request for a JSON document.
     ///
     /// # Errors
-    /// [`WebError`] if there is no response. An HTTP error status is returned as a response.
+    /// Returns a [`WebError`] if no response is received. An HTTP error status is returned as a normal response.
     pub async fn get(&self, address: &WebAddress) -> Result<Response<Bytes>, WebError> {
         self.get_request(address)?.send().await
     }

@@ -1,7 +1,7 @@
 //! Runs the credential plugin of a kubeconfig (`exec`), and caches its result.
 //!
-//! Concurrent requests share one run and its outcome, and a cancelled request does not restart it. However many
-//! requests fail, a client starts its plugin at most once per [`RERUN_INTERVAL`].
+//! Concurrent requests share a single plugin run and its result, and cancelling a request does not restart the run. A
+//! client runs its plugin at most once per [`RERUN_INTERVAL`], no matter how many requests fail.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -27,7 +27,7 @@ const API_VERSIONS: [&str; 2] = [
 ];
 const TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const RERUN_INTERVAL: Duration = Duration::from_secs(5);
-/// A credential must still be valid when the request arrives.
+/// Safety margin before expiry, so that a credential is still valid when the request reaches the server.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 /// Maximum size of a plugin's output, per stream.
 const OUTPUT_MAX: u64 = 1024 * 1024;
@@ -43,7 +43,7 @@ pub(super) struct Plugin {
     interactive_mode: Option<String>,
     #[serde(default)]
     provide_cluster_info: bool,
-    /// `spec.cluster` of the plugin's input, if it asks for that.
+    /// The `spec.cluster` field of the plugin's input, if the plugin requests it.
     #[serde(skip)]
     cluster: Option<Value>,
 }
@@ -74,7 +74,8 @@ pub(super) struct Credential {
 }
 
 impl Plugin {
-    /// Validates the section of a kubeconfig in `directory`, whose current cluster is `cluster`.
+    /// Validates the `exec` section of a kubeconfig that is located in `directory` and whose current cluster is
+    /// `cluster`.
     pub(super) fn resolve(mut self, directory: &Path, cluster: Value) -> Result<Self, String> {
         if !API_VERSIONS.contains(&self.api_version.as_str()) {
             let (found, [supported, _]) = (&self.api_version, API_VERSIONS);
@@ -127,7 +128,7 @@ impl Plugin {
         spec.insert("interactive".to_owned(), false.into());
         spec.extend(self.cluster.clone().map(|one| ("cluster".to_owned(), one)));
         let input = json!({"apiVersion": self.api_version, "kind": "ExecCredential", "spec": spec});
-        // The environment is inherited, because it is how clouds pass a workload identity to their tools.
+        // Inherit the environment, because cloud providers use it to pass workload identity settings to their tools.
         let mut child = Command::new(&self.command)
             .args(self.args.iter().flatten())
             .envs(self.env.iter().flatten().map(|one| (&one.name, &one.value)))

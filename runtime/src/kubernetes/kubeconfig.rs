@@ -1,6 +1,6 @@
 //! Parses the subset of kubeconfig that uses files, tokens, certificates and credential plugins.
 //!
-//! An unsupported option that would affect trust or identity is rejected by name.
+//! Unsupported options that would affect trust or identity are rejected with an error that names the option.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! Lists and watches the objects of one kind with [`ObjectWatch`].
 //!
-//! No change is missed: if the API server cannot resume a watch, all objects are listed again.
+//! Changes are never missed, because all objects are relisted if the API server cannot resume a watch.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,18 +17,18 @@ use crate::http::client::{HttpError, StreamedResponse};
 
 /// Initial page size of a list request.
 const PAGE: usize = 500;
-/// Maximum size of a list, and of the changes before the next list. Controllers cache the objects, so without a limit
-/// one API server could exhaust the leader's memory.
+/// Maximum size of a list, and of the changes received before the next relist. Controllers cache the objects, so
+/// without a limit a single API server could exhaust the leader's memory.
 const BYTES_MAX: usize = 1 << 30;
-/// Added to the size of each object, because an empty one takes memory too.
+/// Fixed overhead added to the size of each object, because even an empty object uses memory.
 const OBJECT_OVERHEAD: usize = 512;
-/// Minimum time between two watch requests, in case the API server or a proxy ends each one at once.
+/// Minimum interval between watch requests, in case the API server or a proxy closes each watch immediately.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits `Retry-After`, so that one response cannot stop a controller for long.
+/// Upper bound for `Retry-After`, so that a single response cannot stall a controller for long.
 const RETRY_AFTER_MAX: Duration = Duration::from_mins(5);
-/// The API server ends a watch after this time, and the next one resumes from there.
+/// The API server closes a watch after this time. The next watch resumes where it left off.
 const WATCH_SECONDS: u64 = 300;
-/// A watch that is silent for this long is considered dead, even if its connection appears open.
+/// A watch that receives no data for this long is considered dead, even if its connection appears to be open.
 const SILENCE_MAX: Duration = Duration::from_secs(WATCH_SECONDS + 30);
 
 /// A watch event.
@@ -80,7 +80,8 @@ struct ListMetadata {
 #[serde(bound = "T: DeserializeOwned")]
 struct ObjectList<T> {
     metadata: ListMetadata,
-    /// Required, or any JSON object would mean that all objects were deleted. Go encodes an empty list as `null`.
+    /// This field is required, because otherwise any JSON object would parse as an empty list and imply that all
+    /// objects were deleted. Go encodes an empty list as `null`.
     #[serde(deserialize_with = "Option::deserialize")]
     items: Option<Vec<T>>,
 }
@@ -163,7 +164,8 @@ impl ObjectWatch {
         self.changed_bytes = 0;
         loop {
             let (page, bytes) = match self.fetch_page::<T>(limit, &next).await {
-                // The API server limits a page by count, so anyone who may create large pods can make it too large for us.
+                // The API server limits pages by object count rather than size, so anyone who can create large pods can
+                // make a page exceed our size limit.
                 Err(KubernetesError::Http(
                     HttpError::TooLong { .. } | HttpError::TimedOut { .. },
                 )) if limit > 1 => {

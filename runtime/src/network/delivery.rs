@@ -1,7 +1,8 @@
-//! Tracks whether the peer's TCP stack has acknowledged all data, for protocols without acknowledgements of their own.
+//! Tracks whether the peer's TCP stack has acknowledged all data, for protocols that have no application-level
+//! acknowledgements.
 //!
-//! Data sent on a connection that the peer had already closed counts as lost. This does not show that the receiver read
-//! the data; it shows that by closing the connection after this side does.
+//! Data sent after the peer has closed the connection is considered lost. A TCP acknowledgement does not prove that the
+//! receiver has read the data. The receiver signals this by closing the connection after the sender does.
 
 use std::io;
 use std::os::fd::OwnedFd;

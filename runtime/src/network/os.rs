@@ -37,7 +37,7 @@ impl Network for OsNetwork {
 
     async fn connect_public(&self, address: &Address) -> io::Result<BoxStream> {
         let found = tokio::net::lookup_host((address.host(), address.port())).await?;
-        // Connect to the addresses that were checked: a second lookup could return different ones.
+        // Connect to the addresses that were checked, because a second lookup could return different addresses.
         let public: Vec<SocketAddr> = found.filter(|one| is_public_address(one.ip())).collect();
         if public.is_empty() {
             return Err(NotPublicError::new(address).into());
@@ -73,7 +73,7 @@ impl Network for OsNetwork {
                     },
                 )
             })?;
-        // With tokio's backlog of 128, the kernel drops most SYNs of a fleet that reconnects at once.
+        // With tokio's backlog of 128, the kernel would drop most SYNs when many agents reconnect at once.
         if let Err(error) = nix::sys::socket::listen(&listener, LISTEN_BACKLOG_MAX) {
             tracing::warn!(%error, %address, "cannot raise the listen backlog");
         }
@@ -144,7 +144,7 @@ async fn tcp(address: &Address) -> io::Result<tokio::net::TcpStream> {
     Ok(stream)
 }
 
-/// Adds the address to a listen error, since the system's error lacks it.
+/// Adds the address to a listen error, since the OS error does not include it.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}")]
 struct ListenError {
@@ -162,7 +162,7 @@ struct TcpListener(tokio::net::TcpListener);
 impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<(BoxStream, ConnectionPeer)> {
         let (stream, address) = self.0.accept().await?;
-        // This fails if the peer has already disconnected, which the first use will report.
+        // This fails if the peer has already disconnected. The error will surface when the stream is first used.
         let _ = stream.set_nodelay(true);
         Ok((Box::new(stream), ConnectionPeer::Tcp(address)))
     }

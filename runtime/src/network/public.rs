@@ -1,6 +1,6 @@
 //! Prevents server-side request forgery with a [`Network`] that connects only to public addresses.
 //!
-//! An IPv6 address that embeds an IPv4 address is classified by the embedded one. Names are resolved by
+//! An IPv6 address that embeds an IPv4 address is classified by the embedded address. Names are resolved by
 //! [`Network::connect_public`].
 
 use std::io;

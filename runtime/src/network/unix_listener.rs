@@ -1,7 +1,7 @@
 //! Binds Unix sockets safely, and identifies their peers as a [`UnixPeer`](crate::unix::UnixPeer).
 //!
-//! Binding never removes anything but a socket with no listener, and a dropped listener removes its socket file only if
-//! that is still the one it created. A socket file that is removed while in use is recreated.
+//! Binding only ever removes a stale socket that has no listener. When a listener is dropped, it removes its socket
+//! file unless the file has been replaced. A socket file that is removed while in use is recreated.
 
 use std::fmt;
 use std::io;
@@ -120,7 +120,7 @@ impl UnixListener {
                 length,
             });
         }
-        // Remember an existing directory's actual mode, which other users may need for their own sockets under it.
+        // Remember the actual mode of an existing directory, because other users may rely on it for their own sockets.
         let directory = create_parent(path, mode.directory)?;
         Self::bind_address(path, path, SocketPermissions { directory, ..mode }).await
     }
@@ -141,7 +141,7 @@ impl UnixListener {
         let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(failed(io::ErrorKind::InvalidInput.into()));
         };
-        // The pinned path is short, however long the real one is.
+        // The pinned path is always short, regardless of the length of the real path.
         let (_handle, pinned) = platform::pin_file(folder, OFlag::O_DIRECTORY).map_err(failed)?;
         let address = pinned.join(name);
         let mut listener = Self::bind_address(path, &address, mode).await?;
@@ -239,13 +239,14 @@ fn create_parent(path: &Path, mode: u32) -> Result<u32, BindError> {
     Ok(mode)
 }
 
-/// Returns true if users other than this one and root can replace a socket in such a directory.
+/// Returns true if any user other than the current user or root could replace a socket in a directory with this mode
+/// and owner.
 fn is_exposed(mode: u32, owner: u32, own: u32) -> bool {
     let foreign = owner != own && owner != 0;
     foreign || (mode & 0o022 != 0 && mode & 0o1000 == 0)
 }
 
-/// Removes a socket with no listener, which only a refused connection proves.
+/// Removes a stale socket. A socket is only considered stale if connecting to it is refused.
 async fn remove_stale(path: &Path, address: &Path) -> Result<(), BindError> {
     let stale = |source| BindError::RemoveStaleSocket {
         path: path.to_owned(),
@@ -302,9 +303,10 @@ impl Listener for UnixListener {
             };
             match peer_of_socket(&stream) {
                 Ok(peer) => return Ok((Box::new(stream), network::ConnectionPeer::Unix(peer))),
-                // Resource exhaustion is a local problem, from which the caller backs off.
+                // Resource exhaustion is a local problem, so return the error and let the caller back off.
                 Err(error) if is_exhaustion(&error) => return Err(error),
-                // Any other error is specific to this peer, which is not served without credentials.
+                // Any other error is specific to this peer. Drop the connection, since peers without credentials are
+                // not served.
                 Err(error) => tracing::debug!(%error, "peer credentials unavailable"),
             }
         }

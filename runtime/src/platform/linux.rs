@@ -21,7 +21,7 @@ pub(crate) const AWAKE_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 /// Time since boot, including suspend.
 pub(crate) const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 
-/// Returns the host name. It is read as a file, so that a simulated host can have its own.
+/// Returns the host name. It is read from a file, so that each simulated host can have its own name.
 pub(crate) fn host_name(read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Option<String> {
     String::from_utf8(read(Path::new("/proc/sys/kernel/hostname")).ok()?).ok()
 }
@@ -31,7 +31,7 @@ pub(crate) fn open_files_max(hard: u64) -> u64 {
     hard
 }
 
-/// Stops other processes of the same user from reading this one's memory.
+/// Prevents other processes of the same user from reading this process's memory.
 pub(crate) fn deny_debuggers() -> nix::Result<()> {
     nix::sys::prctl::set_dumpable(false)
 }
@@ -86,7 +86,7 @@ pub(crate) fn is_all_acknowledged(socket: &OwnedFd) -> io::Result<bool> {
     Ok(getsockopt(socket, tcp::TcpInfo)?.tcpi_unacked == 0)
 }
 
-/// The macro declares a public type, which this module keeps out of the crate's interface.
+/// The macro declares a public type, so wrap it in a module to keep it out of the crate's public API.
 mod tcp {
     use nix::{getsockopt_impl, libc, sockopt_impl};
 

@@ -35,7 +35,8 @@ pub(crate) fn deny_debuggers() -> nix::Result<()> {
     Ok(())
 }
 
-/// Sets no limit. A usable `RLIMIT_DATA` depends on the size of the existing mappings, which no safe call reports.
+/// Does nothing on macOS. Choosing a usable `RLIMIT_DATA` requires the size of the existing mappings, which is not
+/// available through any safe API.
 pub(crate) fn limit_memory(_bytes: u64) -> nix::Result<()> {
     Ok(())
 }
@@ -44,7 +45,7 @@ pub(crate) fn evict_cached_pages(_file: &File) -> nix::Result<()> {
     Err(Errno::ENOTSUP)
 }
 
-/// There is no `O_PATH`, and a path cannot continue through `/dev/fd`.
+/// Unsupported, because macOS has no `O_PATH` and cannot resolve paths through a descriptor in `/dev/fd`.
 pub(crate) fn pin_file(_path: &Path, _flags: OFlag) -> io::Result<(File, PathBuf)> {
     Err(io::ErrorKind::Unsupported.into())
 }
@@ -55,7 +56,7 @@ pub(crate) fn peer_credentials(socket: BorrowedFd<'_>) -> nix::Result<(i32, u32,
     Ok((pid, uid.as_raw(), gid.as_raw()))
 }
 
-/// There is neither a pidfd nor `/proc`, so no peer ever counts as alive.
+/// macOS has neither pidfds nor `/proc`, so peers are never considered alive.
 pub(crate) fn peer_pidfd(_socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     Err(Errno::ENOPROTOOPT)
 }

@@ -1,9 +1,9 @@
 //! Enforces the connection and memory quotas of [`ConnectionLimits`].
 //!
-//! A connection counts against several quotas at once, such as all connections, those without a certificate, and those
-//! from its address, so that no client can starve the others. Anything over a quota is rejected, immediately or after a
-//! bounded wait. A quota holder is tracked only while it has a connection, so the connection limit also bounds the
-//! bookkeeping.
+//! A connection counts against several quotas at once, such as the total quota, the quota for clients without a
+//! certificate, and the per-address quota, so that no client can starve the others. Anything that exceeds a quota is
+//! rejected, either immediately or after a bounded wait. A quota holder is tracked only while it has a connection, so
+//! the connection limit also bounds the bookkeeping.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,24 +19,26 @@ use super::{ConnectionLimits, EstablishError, ListenerMetrics};
 use crate::network::{ConnectionPeer, rate_limit_address};
 use crate::work_queue::{Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_threads};
 
-/// Time during which a TLS handshake cannot be evicted: two round trips around the world.
+/// Grace period during which a TLS handshake cannot be evicted. It allows for two round trips to the other side of the
+/// world.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 /// Interval between eviction checks after that.
 const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Handshakes that each worker thread starts before established connections are served again.
+/// Number of handshakes that each worker thread starts before it returns to serving established connections.
 const HANDSHAKES_PER_THREAD: usize = 16;
-/// How long a handshake waits for the CPU under sustained load. A burst waits three times as long, which is still less
-/// than the 5 s after which agents give up.
+/// How long a handshake may wait for CPU time under sustained load. During a burst, it may wait three times as long,
+/// which is still less than the agents' 5 s timeout.
 const HANDSHAKE_QUEUE_WAIT: Duration = Duration::from_millis(1_400);
-/// How long a client without a certificate waits for room after its handshake, which closing it would waste.
+/// How long a client without a certificate may wait for a free slot after its handshake. Closing the connection
+/// immediately would waste the handshake.
 const ANONYMOUS_WAIT: Duration = Duration::from_secs(5);
-/// An address may have more TLS connections without a certificate than this only while half of their pool is free, so
-/// that a few addresses cannot fill it.
+/// Number of TLS connections without a certificate allowed per address. An address may exceed this only while half of
+/// the pool is free, so that a few addresses cannot exhaust the pool.
 const ANONYMOUS_BASE_SHARE: usize = 128;
 
-/// User ids in one range. Containers and user namespaces get ids in ranges of this size, so one user may have a
-/// whole range.
+/// Size of a UID range, in bits. Containers and user namespaces are allocated UIDs in ranges of this size, so a single
+/// user may control a whole range.
 const USER_RANGE_BITS: u32 = 16;
 
 /// How the peer is identified.
@@ -46,7 +48,7 @@ enum PeerIdentity {
     Newcomer(IpAddr),
     /// Presented no certificate.
     Stranger(IpAddr),
-    /// There is no TLS, so it was not asked for a certificate.
+    /// The connection does not use TLS, so the client was not asked for a certificate.
     Plain(IpAddr),
     /// Presented a certificate with this name.
     Certified(Box<str>),
@@ -67,7 +69,7 @@ enum QuotaHolder {
     Strangers,
     /// Clients without a certificate from one address.
     StrangersFrom(IpAddr),
-    /// One connection without a certificate, on a listener that asks for one.
+    /// A single connection without a client certificate, on a listener that requests one.
     Stranger(u64),
     /// Clients whose certificate has this name.
     Identity(Box<str>),
@@ -193,12 +195,13 @@ struct Inner {
 struct QuotaLedger {
     shares: BTreeMap<QuotaHolder, Quota>,
     next_connection: u64,
-    /// Clients without a certificate that wait for room, by address and connection.
+    /// Clients without a certificate that are waiting for a free slot, keyed by address and connection.
     waiting: BTreeMap<(IpAddr, u64), oneshot::Sender<()>>,
 }
 
 impl QuotaLedger {
-    /// Charges all of `parties` or none of them. Returns the one whose quota would be exceeded.
+    /// Atomically charges all of `parties`. On failure, nothing is charged and the party whose quota would be exceeded
+    /// is returned.
     fn add(
         &mut self,
         parties: &[QuotaHolder],
@@ -235,7 +238,8 @@ impl QuotaLedger {
         }
     }
 
-    /// Wakes one waiting client after a connection from this address has closed. One from the same address is sure to fit.
+    /// Wakes one waiting client after a connection from this address has closed. A client from the same address is
+    /// guaranteed to fit within the quotas.
     fn wake_one(&mut self, from: IpAddr) {
         let same_address = self.waiting.range((from, 0)..=(from, u64::MAX));
         let next = same_address.chain(&self.waiting).next();
@@ -319,7 +323,7 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Waits until the CPU has time for this handshake. Addresses take turns.
+    /// Waits until CPU capacity is available for this handshake. Addresses are served round-robin.
     pub(super) async fn wait_for_handshake_turn(&self) -> Result<WorkSlot, EstablishError> {
         let from = match self.peer_identity {
             PeerIdentity::Newcomer(from) => from.to_string(),
@@ -366,8 +370,8 @@ impl ConnectionSlot {
         })
     }
 
-    /// Moves the connection to the quota of its peer, now that the handshake has identified it. A client without a
-    /// certificate waits for room. Returns false if there is none.
+    /// Moves the connection to its peer's quota once the handshake has identified the peer. A client without a
+    /// certificate waits for a free slot. Returns false if no slot is available.
     pub(super) async fn move_to_peer_quota(&mut self, certificates: &[CertificateDer<'_>]) -> bool {
         let started = Instant::now();
         let may_wait = |slot: &Self| {
@@ -418,7 +422,7 @@ impl ConnectionSlot {
             false => ledger.add(&next, ONE_CONNECTION, limits),
         };
         if let Some(full) = full {
-            // It fits: the lock has been held since it was subtracted.
+            // Adding it back cannot exceed the quota, because the lock has been held since it was subtracted.
             ledger.add(&self.parties, ONE_CONNECTION, limits);
             ledger
                 .waiting

@@ -1,6 +1,6 @@
 //! Caches one value per connection for its next request.
 //!
-//! The value is dropped with its connection, and is never visible to another.
+//! The value is dropped with its connection and is never visible to other connections.
 
 use std::any::Any;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! Listener metrics, including the effects of the limits in [`super::admission`]. No label has a value that a peer
-//! could choose.
+//! Listener metrics, including the effects of the limits in [`super::admission`]. Label values are never controlled by
+//! peers.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

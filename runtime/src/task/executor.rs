@@ -14,7 +14,7 @@ thread_local! {
     static IS_PRIORITY_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The runtime that tasks, timers and sockets are created on. The default is the caller's own.
+/// The runtime on which tasks, timers and sockets are created. Defaults to the caller's runtime.
 #[derive(Clone, Debug, Default)]
 pub struct Executor(Option<Handle>);
 
@@ -23,7 +23,7 @@ impl Executor {
     pub(crate) fn priority() -> Self {
         static RUNTIME: OnceLock<Option<Runtime>> = OnceLock::new();
         let runtime = RUNTIME.get_or_init(|| {
-            // One worker: Raft's tasks pass messages to each other, which then wakes no other thread.
+            // Use a single worker, so that messages between Raft's tasks do not have to wake another thread.
             let built = Builder::new_multi_thread()
                 .worker_threads(1)
                 .thread_name("raft")
@@ -49,14 +49,14 @@ impl Executor {
         work()
     }
 
-    /// Like [`Self::scope`], for a future. The caller still polls it.
+    /// Like [`Self::scope`], but for a future. The future is still polled by the caller.
     pub async fn scope_async<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| self.scope(|| work.as_mut().poll(context))).await
     }
 }
 
-/// Runs slow synchronous work. On the priority runtime, another thread takes over the remaining tasks meanwhile.
+/// Runs slow synchronous work. On the priority runtime, other tasks are moved to another thread while it runs.
 pub fn without_blocking_priority_tasks<T>(work: impl FnOnce() -> T) -> T {
     if IS_PRIORITY_THREAD.get() {
         tokio::task::block_in_place(work)

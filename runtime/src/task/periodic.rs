@@ -1,7 +1,7 @@
-//! Scheduling for reconciliation loops that run when woken and periodically.
+//! Scheduling for reconciliation loops that run both periodically and on demand.
 //!
-//! A wake-up carries no data and is never lost: one that arrives during a run causes one more run. The loop also runs
-//! without wake-ups, so a missed event only causes a delay.
+//! Wake-ups carry no data and are never lost. A wake-up that arrives during a run triggers one more run. The loop also
+//! runs periodically, so a missed event only causes a delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sleep::sleep_until_or_forever;
 
-/// Requests a run of a loop. Clones wake the same loop, and multiple requests before the next run are coalesced.
+/// A handle for waking a loop. Clones wake the same loop, and multiple wake-ups before the next run are coalesced.
 #[derive(Clone, Debug, Default)]
 pub struct LoopWaker(Arc<Notify>);
 
@@ -33,8 +33,8 @@ impl LoopWaker {
         self.0.notified().await;
     }
 
-    /// Requests a run after each change, but at most once per `min_interval`, since changes are constant under load.
-    /// Returns when `wait_for_change` yields false or the token is cancelled.
+    /// Requests a run after each change, but at most once per `min_interval`, since changes occur constantly under
+    /// load. Returns when `wait_for_change` yields false or the token is cancelled.
     pub async fn wake_after_changes(
         self,
         mut wait_for_change: impl AsyncFnMut() -> bool,
@@ -74,8 +74,8 @@ pub struct PeriodicSchedule {
 }
 
 impl PeriodicSchedule {
-    /// Creates a schedule that runs immediately, whenever woken, and at most `period` after the previous run, until the
-    /// token is cancelled.
+    /// Creates a schedule that runs immediately, then on each wake-up or at most `period` after the previous run. It
+    /// stops when the token is cancelled.
     #[must_use]
     pub fn new(period: Duration, loop_waker: LoopWaker, token: CancellationToken) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl PeriodicSchedule {
 
     /// Waits for the next run, or returns false if the loop should stop. Call it after the previous run has finished.
     pub async fn next(&mut self) -> bool {
-        // Unless a time was set, the period starts now, at the end of the previous run.
+        // Unless an explicit time was set, the period is measured from the end of the previous run, which is now.
         let due = self
             .wait_for_next_run
             .take()

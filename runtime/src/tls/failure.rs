@@ -1,4 +1,4 @@
-//! Explains why a TLS handshake with a third party failed, and what to change.
+//! Explains why a TLS handshake with a third party failed, and how to fix it.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use crate::host::Host;
 use crate::http::outbound::TLS12_HOSTS_VARIABLE;
 use crate::network::Address;
 
-/// The origin of the CAs that a server was verified against, which determines the next step.
+/// The source of the CAs used to verify a server. It determines which next step is suggested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrustSource {
     /// The system roots and `SSL_CERT_FILE`.
@@ -90,7 +90,7 @@ fn explain_certificate(
         _ => format!("add {what} to the CA file that is configured for this server"),
     };
     Some(match problem {
-        // A bad signature usually means a trusted CA with the same name but another key.
+        // A bad signature usually means that a trusted CA has the same name but a different key.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => (
             "the server's certificate is from an untrusted certificate authority, or lacks an intermediate",
             add("the CA's certificate"),

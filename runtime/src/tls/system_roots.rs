@@ -1,6 +1,6 @@
 //! Loads the host's root certificates from their usual locations, for use with [`super::web`].
 //!
-//! Roots that the TLS library cannot use are skipped, since every system has some.
+//! Roots that the TLS library cannot use are skipped, since every system bundle contains a few.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ const FILES: [&str; 6] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// The usable certificates of a file, and the reason if it has none or some were skipped.
+/// The usable certificates in a file, with an explanation if the file has none or some were skipped.
 #[derive(Debug)]
 pub(crate) struct CaBundle {
     roots: Vec<CertificateDer<'static>>,
@@ -32,7 +32,7 @@ pub(crate) struct CaBundle {
 }
 
 /// Loads the roots from `SSL_CERT_FILE` and all known paths, so that a container can mount an additional bundle.
-/// Returns none if the host has no bundle.
+/// Returns an empty list if the host has no bundle.
 #[must_use]
 pub fn load_system_roots(host: &Host) -> Vec<CertificateDer<'static>> {
     let paths = FILES.iter().map(Path::new).chain(host.outbound.ca_file());

@@ -1,4 +1,4 @@
-//! A throwaway CA for tests. It issues plain certificates, not SPIFFE identities, which `mintmark_identity` handles.
+//! A throwaway CA for tests. It issues only plain certificates. SPIFFE identities are handled by `mintmark_identity`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl TestCa {
         Arc::new(roots)
     }
 
-    /// A server called `name`; clients may present a certificate of this authority.
+    /// Returns the configuration for a server called `name`. Clients may present a certificate issued by this CA.
     pub(crate) fn server_config(&self, name: &str) -> Arc<ServerConfig> {
         let (chain, key) = self.leaf(name);
         let verifier = WebPkiClientVerifier::builder(self.roots())
@@ -57,7 +57,7 @@ impl TestCa {
         Arc::new(config.unwrap())
     }
 
-    /// A client, with a certificate if it has a name.
+    /// Returns a client configuration, with a client certificate if `name` is given.
     #[cfg(test)]
     pub(crate) fn client(&self, name: Option<&str>) -> Arc<ClientConfig> {
         let builder = ClientConfig::builder().with_root_certificates(self.roots());

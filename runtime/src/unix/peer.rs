@@ -1,8 +1,9 @@
 //! Identifies the process at the other end of a Unix socket.
 //!
-//! The UID, GID and PID are those that the kernel recorded when the peer connected. A PID can be reused, so it is never
-//! trusted alone: [`UnixPeer::is_alive`] refers to the original process, as it does for one named by
-//! [`UnixPeer::from_pid`]. Read `/proc` for selectors between two [`UnixPeer::is_alive`] checks.
+//! The UID, GID and PID are recorded by the kernel when the peer connects. PIDs can be reused, so a PID is never
+//! trusted on its own. [`UnixPeer::is_alive`] always refers to the original process, including for peers created with
+//! [`UnixPeer::from_pid`]. When reading selectors from `/proc`, call [`UnixPeer::is_alive`] both before and after the
+//! read.
 
 use std::fmt;
 use std::io;
@@ -19,7 +20,8 @@ use crate::platform;
 
 /// Checks whether a specific process is still running.
 pub trait ProcessLiveness: Send + Sync + fmt::Debug {
-    /// Returns false once the process has exited, whether or not it has been reaped, and when in doubt.
+    /// Returns false once the process has exited, whether or not it has been reaped. Also returns false if its state
+    /// cannot be determined.
     fn is_alive(&self) -> bool;
 }
 
@@ -32,7 +34,7 @@ pub struct UnixPeer {
     pub uid: u32,
     /// The effective group ID at connect time.
     pub gid: u32,
-    /// For a per-pod socket, the UID of its pod. Set by the listener of such sockets.
+    /// For a per-pod socket, the UID of the pod. Set by the per-pod socket listener.
     pub socket_pod_uid: Option<Arc<str>>,
     liveness: Arc<dyn ProcessLiveness>,
 }
@@ -67,13 +69,14 @@ impl UnixPeer {
         Ok(Self::new(Some(pid), uid, gid, Arc::new(entry)))
     }
 
-    /// Returns true if the peer is in the PID namespace of this process's `/proc` and not a nested one, so that a PID
-    /// means the same to both. Returns false when in doubt.
+    /// Returns true if the peer is in the same PID namespace as this process's `/proc`, rather than a nested one, so
+    /// that both see the same PIDs. Returns false if this cannot be determined.
     #[must_use]
     pub fn shares_pid_namespace(&self) -> bool {
         let entry = self.pid.and_then(|pid| ProcEntry::open(pid).ok());
         let status = entry.and_then(|entry| entry.status());
-        // `NSpid` lists the PID in each namespace, starting with this one. Without namespaces the line is absent.
+        // `NSpid` lists the PID in each namespace, starting with the current namespace. The line is absent if
+        // namespaces are not supported.
         status.is_some_and(|status| status.number("NSpid", 1).is_none()) && self.is_alive()
     }
 
@@ -110,7 +113,7 @@ pub(crate) fn peer_of_socket(socket: &impl AsFd) -> io::Result<UnixPeer> {
     let pid = u32::try_from(pid).ok().filter(|pid| *pid != 0);
     let liveness: Arc<dyn ProcessLiveness> = match platform::peer_pidfd(socket.as_fd()) {
         Ok(pidfd) => Arc::new(Pidfd(pidfd)),
-        // Some kernels refuse a pidfd for a peer that has already been reaped.
+        // Some kernels do not return a pidfd for a peer that has already been reaped.
         Err(Errno::ESRCH | Errno::EINVAL | Errno::ENODATA) => Arc::new(ExitedProcess),
         // Kernels older than Linux 6.5.
         Err(Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => match pid.map(ProcEntry::open) {
@@ -145,8 +148,8 @@ impl ProcessLiveness for ExitedProcess {
     }
 }
 
-/// An open `/proc/<pid>` directory. Like a pidfd, it stays bound to its process and returns `ESRCH` once that is
-/// reaped, even if the PID is reused. The start time is kept too, so that a later check notices if it finds a different
+/// An open `/proc/<pid>` directory. Like a pidfd, it stays bound to its process, and returns `ESRCH` once the process
+/// is reaped, even if the PID is reused. The start time is also stored, so that later checks can detect a different
 /// process.
 #[derive(Debug)]
 struct ProcEntry {
@@ -172,7 +175,7 @@ impl ProcEntry {
 struct ProcessStatus(String);
 
 impl ProcessStatus {
-    /// Parses one number from a line. The kernel escapes newlines in the name, which the process controls.
+    /// Parses a number from one line. The process controls its own name, but the kernel escapes any newlines in it.
     fn number(&self, key: &str, column: usize) -> Option<u32> {
         let mut lines = self.0.lines();
         let line = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;

@@ -1,4 +1,4 @@
-//! The waiters of one priority: round robin among callers, first in first out for each.
+//! The waiters for one priority. Callers are served round-robin, and each caller's work is served in FIFO order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -48,7 +48,7 @@ pub enum ReferenceError {
 }
 
 impl WorkloadReference {
-    /// Refers to the process that currently has this ID. Pass the workload's own PID, not that of its container's
+    /// Refers to the process that currently has this ID. Pass the workload's own PID, not the PID of its container's
     /// sandbox.
     ///
     /// # Errors
@@ -96,8 +96,8 @@ impl WorkloadReference {
         }
     }
 
-    /// Fails if the process has exited. Otherwise its PID cannot have been reused since the reference was created, so
-    /// any response received in the meantime is about this process.
+    /// Fails if the process has exited. If it is still running, its PID cannot have been reused since the reference was
+    /// created, so any response received in the meantime refers to this process.
     pub(crate) fn check_unchanged(&self) -> Result<(), ClientError> {
         match &self.0 {
             NamedWorkload::Process {

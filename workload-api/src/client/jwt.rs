@@ -20,7 +20,7 @@ pub struct JwtToken {
     pub spiffe_id: SpiffeId,
     /// The compact JWS. It is a bearer credential until it expires.
     pub token: String,
-    /// A label set by the operator. It has no security meaning.
+    /// A label set by the operator. It has no security significance.
     pub hint: String,
 }
 
@@ -73,7 +73,7 @@ impl Client {
         Ok(first_of_each_hint(tokens, |token| &token.hint))
     }
 
-    /// Has the agent validate a token for an audience. This is the recommended way to validate tokens, because the
+    /// Asks the agent to validate a token for an audience. This is the recommended way to validate tokens, because the
     /// agent has all bundles and applies all rules (Workload API, section 6.3).
     ///
     /// # Errors
@@ -196,7 +196,7 @@ fn json_value(value: Value) -> serde_json::Value {
     match value.kind {
         None | Some(Kind::NullValue(_)) => serde_json::Value::Null,
         Some(Kind::BoolValue(b)) => json!(b),
-        // Numeric dates arrive as doubles; whole ones are printed as integers.
+        // Numeric dates arrive as doubles, so print whole numbers as integers.
         #[expect(clippy::cast_possible_truncation, reason = "guarded: whole and exact")]
         Some(Kind::NumberValue(n)) if n.fract() == 0.0 && n.abs() < EXACT_INTEGER_MAX => {
             json!(n as i64)

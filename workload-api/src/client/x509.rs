@@ -23,7 +23,7 @@ pub struct X509Identity {
     pub private_key: SecretBytes,
     /// The authorities of the identity's trust domain.
     pub bundle: X509Authorities,
-    /// A label set by the operator. It has no security meaning.
+    /// A label set by the operator. It has no security significance.
     pub hint: String,
 }
 
@@ -63,7 +63,7 @@ pub struct X509BundlesStream {
 }
 
 impl X509BundlesStream {
-    /// Waits for the next complete set of bundles, including that of the local trust domain.
+    /// Waits for the next complete set of bundles, including the local trust domain's bundle.
     ///
     /// # Errors
     /// See [`X509Stream::next`].

@@ -1,8 +1,9 @@
 //! A listener that yields connections after their TLS handshake.
 //!
-//! Handshakes run concurrently, so a stalled client does not block others. Their number and duration are limited before
-//! any input is read. At capacity, the host with the most slow handshakes loses them. A failed handshake is logged and
-//! affects no other client. All tasks stop when the [`Listener`] is dropped.
+//! Handshakes run concurrently, so a stalled client does not block others. Limits on the number and duration of
+//! handshakes apply before any input is read. At capacity, the listener aborts the slow handshakes of the host that has
+//! the most of them. A failed handshake is logged and does not affect other clients. All tasks stop when the
+//! [`Listener`] is dropped.
 #![expect(
     clippy::disallowed_types,
     reason = "applications link this crate without our runtime"
@@ -40,7 +41,7 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_secs(1);
 
 /// Accepts connections from authorized peers.
 ///
-/// It also implements `Stream`, so it can be passed to tonic's `serve_with_incoming`.
+/// The listener also implements `Stream`, so it can be passed to tonic's `serve_with_incoming`.
 #[derive(Debug)]
 pub struct Listener {
     ready: mpsc::Receiver<Connection>,
@@ -148,8 +149,8 @@ async fn accept_all(
     }
 }
 
-/// Aborts the slow handshakes of the host that has the most, so that one host cannot lock out the others. Fast
-/// handshakes, as in a burst of legitimate clients, and completed ones are unaffected.
+/// Finds the host with the most slow handshakes and aborts them, so that one host cannot lock out the others. Completed
+/// handshakes and fast ones, as in a burst of legitimate clients, are unaffected.
 fn make_room(greetings: &mut Vec<Greeting>) {
     greetings.retain(|greeting| !greeting.ends.is_closed());
     let is_slow = |greeting: &Greeting| greeting.since.elapsed() >= SLOW;

@@ -47,7 +47,7 @@ impl X509Bundles {
     /// Verifies a chain, leaf first, against the bundle of the leaf's trust domain.
     ///
     /// # Errors
-    /// If the chain is not a valid X.509-SVID, or there is no bundle for its trust domain.
+    /// Fails if the chain is not a valid X.509-SVID, or if there is no bundle for its trust domain.
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -142,7 +142,7 @@ impl JwtBundles {
     /// Prefer [`JwtSource::validate`](super::jwt::JwtSource::validate) if the agent is reachable.
     ///
     /// # Errors
-    /// If the token is invalid, or there is no bundle for its trust domain.
+    /// Fails if the token is invalid, or if there is no bundle for its trust domain.
     pub fn verify(
         &self,
         token: &str,

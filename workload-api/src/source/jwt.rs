@@ -1,7 +1,7 @@
 //! Fetches and validates JWT-SVIDs, and keeps JWT bundles up to date for local verification.
 //!
 //! A failed connection is never reused, and bundles that the agent stops sending are dropped. Tokens are not cached
-//! here: the agent has a cache, and it knows when an identity is withdrawn.
+//! here, because the agent already caches them and can invalidate them when an identity is withdrawn.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -68,10 +68,10 @@ impl JwtSource {
         tokens.into_iter().next().ok_or(SourceError::Stopped)
     }
 
-    /// Fetches a token of the identity with this hint. It never falls back to the default identity.
+    /// Fetches a token for the identity with this hint. Never falls back to the default identity.
     ///
     /// # Errors
-    /// If the call to the agent fails, or [`SourceError::NoSuchHint`] if no identity has the hint.
+    /// Fails if the call to the agent fails. Returns [`SourceError::NoSuchHint`] if no identity has the hint.
     pub async fn fetch_with_hint(
         &self,
         audience: &Audience,
@@ -99,8 +99,8 @@ impl JwtSource {
         Ok(self.settle(answer)?)
     }
 
-    /// Has the agent validate a peer's token for `audience`. This is the recommended way, because the agent has all
-    /// bundles and applies all rules (Workload API, section 6.3).
+    /// Asks the agent to validate a peer's token for `audience`. This is the recommended approach, because the agent
+    /// has all the bundles and applies every validation rule (Workload API, section 6.3).
     ///
     /// # Errors
     /// [`ClientError::Invalid`] if the token is invalid.

@@ -229,7 +229,8 @@ impl X509Source {
         }
     }
 
-    /// Returns a handle to this source that always uses the identity with this hint, for a process that has several.
+    /// Returns a handle to this source that always uses the identity with this hint. Useful when a process has multiple
+    /// identities.
     ///
     /// Waits for that identity with the same timeout as for the first SVIDs, in case its entry was only just created.
     ///
@@ -252,7 +253,8 @@ impl X509Source {
     ///
     /// # Errors
     /// [`SourceError::Withdrawn`] if the agent reports that this process no longer has an identity,
-    /// [`SourceError::Expired`] if the SVID was not renewed in time, or [`SourceError::Refused`] if it never will be.
+    /// [`SourceError::Expired`] if the SVID was not renewed in time, or [`SourceError::Refused`] if renewal was
+    /// permanently refused.
     pub fn svid(&self) -> Result<Arc<X509Svid>, SourceError> {
         if let Some(hint) = &self.hint {
             return self.svid_with_hint(hint);

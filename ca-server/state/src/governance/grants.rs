@@ -1,8 +1,8 @@
 //! Stores grants and looks them up by a caller's selectors.
 //!
-//! No grant exists until governance is enabled, and the first one is for an admin. Only the admin socket can end the
-//! last admin grant, so an operator cannot lock everyone out. Roles are enforced in `rights`, and sign-ins are recorded
-//! in `operators`.
+//! No grants exist until governance is enabled, and the first grant is always an admin grant. The last admin grant can
+//! be revoked only through the admin socket, so an operator cannot lock everyone out. Roles are enforced in `rights`,
+//! and sign-ins are recorded in `operators`.
 
 mod commands;
 
@@ -31,13 +31,14 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// Maximum number of grants per cluster.
 pub const GRANTS_MAX: usize = 10_000;
 
-/// Maximum number of expired grants per pruning, because each appends a leaf.
+/// Maximum number of expired grants removed per pruning pass, since each removal appends an audit event.
 const PRUNED_GRANTS_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Grants {
     by_id: BTreeMap<GrantId, Grant>,
-    /// Indexed by the first selector only, which suffices because a holder must have all of them.
+    /// Grants are indexed by their first selector only. This is sufficient because a holder must match all of a grant's
+    /// selectors.
     by_first: SortedMultimap<Selector, GrantId>,
     /// When governance was enabled.
     pub(crate) governance_enabled_at: Option<Timestamp>,
@@ -76,7 +77,7 @@ impl Grants {
             .collect()
     }
 
-    /// Stores a grant and returns the one that it replaces.
+    /// Stores a grant and returns the previous grant, if any.
     pub(crate) fn put(&mut self, grant: Grant) -> Option<Grant> {
         let old = self.remove(&grant.id);
         if let Some(first) = grant.who.first() {
@@ -94,7 +95,8 @@ impl Grants {
         Some(old)
     }
 
-    /// Returns true if the cluster would lack an admin without this grant, now or at any time before it ends.
+    /// Returns true if removing this grant would leave the cluster without an admin, either now or at any time before
+    /// the grant expires.
     fn is_last_admin(&self, grant: &Grant, now: Timestamp) -> bool {
         let admits = |one: &Grant| one.role == OperatorRole::Admin && one.is_live(now);
         let mut others = self.iter().filter(|one| one.id != grant.id);
@@ -170,7 +172,7 @@ impl State {
         Ok(CommandResult::default())
     }
 
-    /// Confirms a reviewed grant until its next review. A grant that was ended concurrently stays ended.
+    /// Confirms a reviewed grant until its next review. A grant that was revoked concurrently is not restored.
     pub(crate) fn confirm_grant(
         &mut self,
         context: &mut ApplyContext<'_>,
@@ -244,7 +246,7 @@ impl State {
 
     fn store_grant(&mut self, context: &mut ApplyContext<'_>, action: &str, grant: Grant) {
         let leaf = grant_leaf(context, action, &grant);
-        // Also beforehand, so that a new grant does not revive a delegation whose role has lapsed.
+        // Also run this before storing the grant, so that a new grant cannot revive a delegation whose role has lapsed.
         self.end_delegations_without_role(context.now);
         self.grants.put(grant);
         context.emit(Event::PrivilegesChanged);
@@ -275,8 +277,8 @@ impl State {
     }
 }
 
-/// Returns the audit action and the result of a confirmation. A first or earlier review date shortens the grant. That
-/// is logged as an update, so that it is repeated after a restore.
+/// Returns the audit action and the resulting grant for a confirmation. Setting the first review date, or an earlier
+/// date, shortens the grant. Such a change is logged as an update, so that it is replayed after a restore.
 fn confirmed_grant(old: &Grant, body: &ConfirmGrant) -> (&'static str, Grant) {
     let new = Grant {
         review_by: Some(Timestamp::from_unix_millis(body.review_by_ms)),
@@ -308,7 +310,8 @@ pub(crate) fn grant_leaf_subject(id: &str) -> String {
 
 /// Read access to grants.
 impl State {
-    /// Returns when governance was enabled, or `None` if it is not and there are no grants.
+    /// Returns the time at which governance was enabled, or `None` if it is not enabled, in which case there are no
+    /// grants.
     #[must_use]
     pub fn governance_enabled_at(&self) -> Option<Timestamp> {
         self.grants.governance_enabled_at

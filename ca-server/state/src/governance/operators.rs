@@ -1,6 +1,6 @@
 //! Records sign-ins and suspends operators.
 //!
-//! Signing in requires a matching grant and is refused while the operator is suspended. A suspension lasts until an
+//! Signing in requires a matching grant and is denied while the operator is suspended. A suspension lasts until an
 //! admin lifts it. `ca-server` authenticates sign-ins, and `rights` enforces roles.
 
 mod commands;
@@ -146,7 +146,8 @@ impl State {
         }
     }
 
-    /// Removes long-inactive operators. One who returns is treated as new.
+    /// Removes operators who have been inactive for a long time. A removed operator who signs in again is treated as
+    /// new.
     pub(crate) fn prune_operators(&mut self, now: Timestamp) {
         self.operators.retain(|_, operator| {
             operator.suspended
@@ -158,7 +159,7 @@ impl State {
     }
 }
 
-/// Returns an operator's selectors: those of the last sign-in, and the one for the SVID.
+/// Returns an operator's selectors from the last sign-in, plus the selector for the operator's SVID.
 pub(crate) fn operator_selectors(id: &SpiffeId, operator: &Operator) -> Selectors {
     let evidence = operator.selectors.iter().cloned();
     evidence.chain(spiffe_id_selector(id)).collect()
@@ -168,7 +169,7 @@ pub(crate) fn operator_leaf_subject(id: &str) -> String {
     format!("operator/{id}")
 }
 
-/// Returns the audit action for a change of an operator's state.
+/// Returns the audit action for a change to an operator's state.
 pub(crate) fn operator_state_action(body: &SetOperatorState) -> &'static str {
     match body.suspended {
         true => "operator.suspend",

@@ -1,12 +1,12 @@
 //! The privilege model: what the holder of an identity can obtain, and who can obtain an identity or a secret.
 //!
-//! Every guard asks this module, so approvals, scopes, policies, brokers and Kubernetes resources agree. The answers
-//! over-approximate: they ignore expiry, the depth limit and workload selectors, because whoever controls a node
-//! controls its workloads, and an expired entry or an overdue grant can be extended. Answers depend only on replicated
-//! state, so `apply()` may use them.
+//! All guards query this module, so that approvals, scopes, policies, brokers and Kubernetes resources are checked
+//! consistently. The results are an over-approximation that ignores expiry, the depth limit and workload selectors.
+//! This is because anyone who controls a node also controls its workloads, and because an expired entry or an overdue
+//! grant can be extended. The results depend only on replicated state, so `apply()` may use them.
 //!
-//! `edges` defines the graph, `walk` traverses it, `paths` answers the inverse question, and `guards` turns the answers
-//! into decisions. `before_format_7` preserves the decisions of older formats.
+//! `edges` defines the graph, `walk` traverses it, `paths` implements the inverse query, and `guards` makes decisions
+//! based on the results. `before_format_7` preserves the behaviour of older formats.
 
 mod before_format_7;
 mod edges;
@@ -39,20 +39,20 @@ use crate::governance::operators::operator_selectors;
 /// A credential whose reach the model computes.
 #[derive(Debug, Clone, Copy)]
 pub enum Holder<'a> {
-    /// A workload with an SVID for this ID, or a node that has this ID as its own or as an alias.
+    /// A workload with an SVID for this ID, or a node that has this ID as its agent ID or as an alias.
     Identity(&'a SpiffeId),
     /// A join token, which need not exist yet.
     JoinToken {
-        /// The SPIFFE ID that it gives its node; empty if there is none.
+        /// The alias that the token assigns to its node, or an empty string if there is none.
         alias: &'a str,
-        /// The token's hash; empty if the server has yet to generate the token.
+        /// The token's hash, or empty if the server has not generated the token yet.
         sha256: &'a [u8],
     },
-    /// A secret of an API key, which need not exist yet.
+    /// A secret for an API key. The key does not have to exist yet.
     ApiKey(&'a OperatorId),
 }
 
-/// Access beyond an SVID that comes with an identity or an entry.
+/// Access that an identity or an entry grants in addition to an SVID.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Privilege<'a> {
     /// The identity holds this grant.
@@ -66,14 +66,14 @@ pub enum Privilege<'a> {
 }
 
 impl Privilege<'_> {
-    /// Returns true for privileges that give control over the trust domain or a part of it.
+    /// Returns true for privileges that grant control over all or part of the trust domain.
     #[must_use]
     pub const fn is_role_or_mark(&self) -> bool {
         matches!(self, Self::Role(_) | Self::Mark(_))
     }
 }
 
-/// What a holder has from the start, or obtains with one step.
+/// Access that a holder has initially, or obtains through one step.
 pub(crate) struct Gain<'a> {
     /// `None` if the step leads to no particular identity.
     pub(crate) id: Option<SpiffeId>,
@@ -83,14 +83,16 @@ pub(crate) struct Gain<'a> {
 
 /// The part of the graph to which a privilege is attached.
 enum Attachment<'a> {
-    /// Roles and marks apply to every SVID with the ID, whichever entry it came from.
+    /// Roles and the `admin` and `downstream` flags apply to every SVID with this ID, regardless of which entry it was
+    /// issued for.
     Identity(SpiffeId),
     /// Secrets and delegations apply to the workloads of one entry.
     Entry(&'a RegistrationEntry),
 }
 
 impl State {
-    /// Iterates lazily over the identities that the holder can obtain: its own first, then the nearest.
+    /// Lazily iterates over the identities that the holder can obtain, starting with its own and continuing in order of
+    /// distance.
     pub fn identities_of<'a>(
         &'a self,
         holder: Holder<'_>,
@@ -102,7 +104,8 @@ impl State {
         all.filter(move |id| !edges::is_any_exchanged_agent(id) && seen.insert(id.clone()))
     }
 
-    /// Iterates lazily over the privileges that the holder can obtain. A privilege appears once for each way to it.
+    /// Lazily iterates over the privileges that the holder can obtain. A privilege is yielded once for each path that
+    /// reaches it.
     pub fn privileges_of<'a>(
         &'a self,
         holder: Holder<'_>,
@@ -112,7 +115,8 @@ impl State {
         self.own_privileges(holder).into_iter().chain(below)
     }
 
-    /// Iterates lazily over the holder's own IDs and then over every step, so that a caller can bound its work.
+    /// Lazily iterates over the holder's own IDs and then over every step, so that the caller can limit the amount of
+    /// work.
     pub(crate) fn gains_of<'a>(
         &'a self,
         holder: Holder<'_>,
@@ -133,10 +137,11 @@ impl State {
         own.chain(steps)
     }
 
-    /// Returns a wanted privilege that the holder can obtain, if there is one.
+    /// Returns one of the requested privileges that the holder can obtain, if any.
     ///
-    /// A node alias can have 100,000 entries under it, and a cluster can have 10,000 grants. The search therefore runs
-    /// in lockstep down from the holder and up from the privileges, and ends when either side is exhausted.
+    /// A node alias can have 100,000 entries under it, and a cluster can have 10,000 grants. The search is therefore
+    /// bidirectional: it alternates between walking down from the holder and up from the privileges, and stops when
+    /// either side is exhausted.
     pub fn find_privilege(
         &self,
         holder: Holder<'_>,
@@ -163,14 +168,14 @@ impl State {
         None
     }
 
-    /// Walks up from each wanted privilege in turn. Yields one item per unit of work, which is the privilege once the
-    /// walk arrives at one of `own`.
+    /// Walks up from each requested privilege in turn, yielding one item per unit of work. The item contains the
+    /// privilege if the walk has reached an ID in `own`.
     fn search_up<'a>(
         &'a self,
         mut own: Vec<SpiffeId>,
         is_wanted: impl Fn(&Privilege<'_>) -> bool,
     ) -> impl Iterator<Item = Option<Privilege<'a>>> {
-        // An upward walk finds only exchangeable IDs that have an entry, and the holder's may have none yet.
+        // An upward walk finds only exchangeable IDs that have an entry, and the holder's ID may not have an entry yet.
         let exchanged = own.iter().flat_map(|id| self.exchanged_agents(id));
         let exchanged: Vec<_> = exchanged.collect();
         own.extend(exchanged);
@@ -192,7 +197,8 @@ impl State {
         })
     }
 
-    /// Returns the workload IDs and node names that have a role or a mark, or lead to one.
+    /// Returns the workload IDs and node names that have a role or an `admin` or `downstream` entry, either directly or
+    /// through another identity.
     #[must_use]
     pub fn ids_leading_to_roles(&self) -> BTreeSet<SpiffeId> {
         let mut walk = Walk::up(self);
@@ -206,7 +212,7 @@ impl State {
         ids
     }
 
-    /// The IDs that the holder has without passing through an entry.
+    /// Returns the IDs that the holder has directly, rather than through an entry.
     fn own_ids(&self, holder: Holder<'_>) -> Vec<SpiffeId> {
         match holder {
             Holder::Identity(id) => vec![id.clone()],
@@ -268,8 +274,8 @@ impl State {
         privileges
     }
 
-    /// Every privilege, with its place in the graph. A grant that only people or API keys can hold has none, but is
-    /// still yielded so that skipping it counts as work.
+    /// Iterates over every privilege and its position in the graph. Grants that can be held only by users or API keys
+    /// have no position, but are still yielded so that skipping them counts as work.
     fn all_privileges(&self) -> impl Iterator<Item = (Privilege<'_>, Option<Attachment<'_>>)> {
         let at = |id| self.entries.get(id).map(Attachment::Entry);
         let secrets = self.secrets().flat_map(move |secret| {

@@ -1,9 +1,9 @@
 //! Authorizes each command against the operator's roles.
 //!
-//! A command is authorized against the state at its position in the log, so none is accepted after the command that
-//! revoked its permission. An object that the operator cannot see is reported as not found. No role can escalate its
-//! privileges, either through an entry or through a path in `privilege` that leads to one. The roles are defined in
-//! `mintmark_governance::role`, and `ca-server`'s `policy` authorizes RPCs.
+//! Each command is authorized against the state at its position in the log, so it is never accepted after an earlier
+//! command has revoked the required permission. Objects that the operator cannot see are reported as not found. No role
+//! can escalate its privileges, either directly through an entry or indirectly through a path in `privilege`. The roles
+//! are defined in `mintmark_governance::role`, and RPCs are authorized by `policy` in `ca-server`.
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ use crate::governance::privilege::Assigner;
 /// Maximum lifetime of a temporary entry.
 pub const TRIAL_ENTRY_TTL_MAX: Duration = Duration::from_hours(24);
 
-/// Beyond this number of entries, only roles for the whole trust domain can create more, because every server holds all
-/// entries in memory.
+/// Once this many entries exist, only roles scoped to the whole trust domain can create more. The limit exists because
+/// every server keeps all entries in memory.
 pub const ENTRIES_MAX_FOR_SCOPED_ROLES: usize = 500_000;
 
 impl State {
-    /// Returns the roles of this SPIFFE ID at `now`. There are none before governance is enabled, or for an operator
-    /// who is suspended or whose session has ended.
+    /// Returns the roles of this SPIFFE ID at `now`. Returns no roles if governance is not enabled, or if the operator
+    /// is suspended or their session has ended.
     #[must_use]
     pub fn roles_by_id(&self, id: &SpiffeId, now: Timestamp) -> ScopedRoles {
         if let Some(operator) = id.operator()
@@ -46,7 +46,8 @@ impl State {
         self.roles_ignoring_session(id, now)
     }
 
-    /// Returns the roles of an SVID for the key with this hash. An operator's SVID from an earlier session has none.
+    /// Returns the roles of an SVID, given the hash of its key. An operator's SVID from an earlier session has no
+    /// roles.
     #[must_use]
     pub fn roles_by_svid(
         &self,
@@ -98,7 +99,8 @@ impl State {
         )
     }
 
-    /// Rejects an identity that is reserved for operators. Only entries that predate the reservation can have one.
+    /// Rejects an identity that is reserved for operators. Such identities can appear only in entries that predate the
+    /// reservation.
     pub(crate) fn check_not_operator_id(&self, id: &SpiffeId) -> Decision<()> {
         match self.is_reserved_for_operators(id) {
             false => Ok(()),
@@ -112,7 +114,7 @@ impl State {
         self.format_version() >= FORMAT_GRANTS && id.is_for_operators()
     }
 
-    /// Checks that the actor may create this entry, or update `existing` to it.
+    /// Checks that the actor may create this entry, or replace `existing` with it.
     pub(crate) fn check_may_register(
         &self,
         context: &ApplyContext<'_>,
@@ -163,8 +165,8 @@ impl State {
         self.check_no_new_path_to_delegation(context, entry, existing)
     }
 
-    /// Returns true if these scopes allow creating or updating the entry. A token issuer as the parent needs no scope,
-    /// because such an entry grants only its own identity.
+    /// Returns true if these scopes allow creating or updating the entry. If the parent is a token issuer, it does not
+    /// have to be in scope, because the entry grants only its own identity.
     pub(crate) fn allows_entry(&self, scopes: &PermittedScopes, entry: &RegistrationEntry) -> bool {
         let is_for_tokens =
             self.format_version() >= FORMAT_RELEASE_0_3 && entry.parent_id.token_issuer().is_some();
@@ -195,8 +197,8 @@ impl State {
         self.check_unprivileged_entry(context, entry)
     }
 
-    /// Checks that the operator may let nodes join under this alias. A token's creator must keep that permission until
-    /// the token is used.
+    /// Checks that the operator may allow nodes to join under this alias. A token's creator must still have this
+    /// permission when the token is used.
     pub(crate) fn check_node_alias(&self, by: Assigner<'_>, alias: &str) -> Decision<()> {
         let roles = by.roles;
         if roles
@@ -215,7 +217,7 @@ impl State {
         self.check_may_name_node(by, &id)
     }
 
-    /// Returns the roles that a join token depends on, which are those of its creator.
+    /// Returns the roles of a join token's creator, on which the token's validity depends.
     pub(crate) fn roles_of_token_creator(&self, created_by: &str, now: Timestamp) -> ScopedRoles {
         if created_by.is_empty() {
             return ScopedRoles::admin();

@@ -1,9 +1,9 @@
-//! Operator sessions: their SVIDs, signing out and the erasure of names. Also audits reads on the admin socket, which
-//! bypass sessions.
+//! Operator sessions: session SVIDs, sign-out and name erasure. This module also audits reads through the admin socket,
+//! which bypass sessions.
 //!
-//! No operator SVID outlasts its session, and an ended session cannot be renewed. A session that several jobs share
-//! cannot be ended by any one of them. Names are stored only in sealed vault records, so erasing the record removes the
-//! name from the state. Sign-ins are recorded in `operators`.
+//! An operator SVID never outlives its session, and a session cannot be renewed once it has ended. If several jobs
+//! share a session, no single job can end it. Names are stored only in sealed vault records, so erasing the record
+//! removes the name from the state. Sign-ins are recorded in `operators`.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
 use crate::governance::operators::operator_leaf_subject;
 
-/// TTL of an operator's SVID. Renewing it consults the identity provider again.
+/// TTL of an operator's SVID. Each renewal is checked with the identity provider.
 pub const OPERATOR_SVID_TTL: Duration = Duration::from_hours(1);
 
 /// The name prefix of the sealed record that holds an operator's name.
@@ -94,7 +94,7 @@ impl State {
         let operator = self.operators.get_mut(&id);
         let operator = operator.filter(|operator| operator.is_session_key(key.as_ref()));
         let operator = operator.ok_or_else(CommandRefusal::signed_out)?;
-        // Jobs with one API key share a session, and none may end it for the others.
+        // Jobs that use the same API key share a session, so one job must not end it for the others.
         if operator.session_key_sha256.is_some() || ends_for_all {
             operator.session_until = operator.session_until.min(context.now);
         }

@@ -86,10 +86,10 @@ impl ReviewedCommand for IssueBatch {
     }
 }
 
-/// Returns the first format in which the intent may be written to the log.
+/// Returns the earliest format in which the intent may be written to the log.
 #[must_use]
 pub fn intent_format(intent: &Intent) -> u32 {
-    // Every field is named, so that a new one does not compile until it has a format.
+    // Destructure exhaustively, so that adding a field causes a compile error until the field is assigned a format.
     let Intent {
         subject,
         on_behalf_of,

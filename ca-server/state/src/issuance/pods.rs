@@ -1,7 +1,7 @@
-//! Selects the entry for a pod whose kubelet requests an SVID, on a node that may have no agent.
+//! Selects the entry for a pod whose kubelet requests an SVID. The node does not need to run an agent.
 //!
-//! The same entries apply as for the node's agent, if it has one. A node whose agent is banned gets no SVIDs.
-//! `ca-server` obtains the pod's and the node's selectors from Kubernetes.
+//! If the node has an agent, the same entries apply as for that agent. No SVIDs are issued to a node whose agent is
+//! banned. `ca-server` obtains the pod and node selectors from Kubernetes.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// Maximum number of node selectors per intent.
 const NODE_SELECTORS_MAX: usize = 256;
 
-/// How long an authority is in the trust bundle before it signs. Kubernetes takes up to 90 seconds to update the bundle
-/// in a pod's files.
+/// How long an authority must be in the trust bundle before it starts signing. Kubernetes takes up to 90 seconds to
+/// update the bundle files mounted in a pod.
 const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
 
 /// A pod and its node, as reported by Kubernetes.
@@ -29,21 +29,22 @@ const POD_BUNDLE_LEAD_TIME: Duration = Duration::from_secs(180);
 pub struct ScheduledPod {
     /// The pod's selectors.
     pub selectors: Selectors,
-    /// The ID that the node's agent has, or would have.
+    /// The ID of the node's agent, whether or not the agent exists.
     pub agent_id: SpiffeId,
     /// The node's selectors.
     pub node_selectors: Selectors,
 }
 
 impl State {
-    /// Returns the entry for a pod's identity. If several match, it is the one that an agent would list first.
+    /// Returns the entry for a pod's identity. If several entries match, returns the entry that an agent would list
+    /// first.
     #[must_use]
     pub fn entry_for_pod(&self, pod: &ScheduledPod, now: Timestamp) -> Option<&RegistrationEntry> {
         let entries = self.entries_for_pod(pod, now);
         entries.min_by_key(|entry| (entry.created_at, &entry.id))
     }
 
-    /// Iterates over all entries that a pod may have, in no particular order.
+    /// Iterates over all entries that a pod is eligible for, in no particular order.
     pub fn entries_for_pod<'a>(
         &'a self,
         pod: &ScheduledPod,
@@ -102,7 +103,8 @@ impl State {
         Ok((entry, policy.x509_svid_ttl_for(entry.x509_svid_ttl)))
     }
 
-    /// Returns the earliest time at which pods' bundle files allow `next_authority` to replace the active one.
+    /// Returns the earliest time at which `next_authority` can be activated, allowing time for pods' bundle files to be
+    /// updated.
     #[must_use]
     pub fn earliest_activation_for_pods(
         &self,
@@ -110,7 +112,7 @@ impl State {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let active = self.authorities.active(next_authority.kind())?;
-        // If the active authority is new, pods may still have certificates from an earlier one.
+        // If the active authority is new, pods may still have certificates from an earlier authority.
         let mut authorities = self.authorities(next_authority.kind());
         let has_pods = active.last_pod_svid_not_after_ms != 0
             || authorities.any(|one| now.unix_millis() < one.last_pod_svid_not_after_ms);
@@ -123,8 +125,8 @@ impl State {
         Some(for_files).max(for_proxies)
     }
 
-    /// Returns when all mesh proxies will trust `next`. They receive roots only with an SVID, so each SVID that was
-    /// issued before `next` was published must have expired.
+    /// Returns the time by which all mesh proxies will trust `next`. Proxies receive roots only together with an SVID,
+    /// so every SVID issued before `next` was published must expire first.
     #[must_use]
     pub fn earliest_activation_for_proxies(
         &self,

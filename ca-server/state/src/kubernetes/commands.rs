@@ -84,7 +84,7 @@ impl ReplicatedCommand for ConnectKubernetesCluster {
 }
 
 impl ReviewedCommand for ConnectKubernetesCluster {
-    /// The cluster's admin can obtain the identities without any further approval.
+    /// Once the cluster is connected, its admin can obtain the assigned identities without further approval.
     fn is_critical(&self, _: &State) -> bool {
         true
     }
@@ -148,7 +148,7 @@ impl ReplicatedCommand for DeleteKubernetesCluster {
         }
         state.kubernetes.insert(self.name.clone(), deleted);
         state.append_leaf(context, self.audit_event(context));
-        // A banned agent keeps its record, so that connecting the cluster again does not lift the ban.
+        // The records of banned agents are kept, so that reconnecting the cluster does not lift the ban.
         for agent in active_agents(state, &self.name) {
             state.remove_agent(context, agent, DELETE);
         }

@@ -1,11 +1,11 @@
-//! The fields that we read of cert-manager's issuers and certificate requests.
+//! The subset of cert-manager's issuer and certificate request fields that Mintmark reads.
 
 use std::collections::BTreeMap;
 
 use mintmark_signer::authority::upstream::{UpstreamCause, UpstreamError};
 use serde::Deserialize;
 
-/// Number of characters of a condition's message that an error quotes.
+/// Maximum number of characters of a condition's message to include in an error.
 const MESSAGE_MAX: usize = 300;
 
 #[derive(Debug, Deserialize)]

@@ -1,4 +1,4 @@
-//! Creates the certificate of a key in a key service: self-signed, or a CSR for another CA.
+//! Creates a self-signed certificate, or a CSR for another CA, for a key stored in a key service.
 
 use std::cell::RefCell;
 
@@ -21,7 +21,7 @@ use super::KeyServiceAuthority;
 use crate::certificate::{IssuerKey, sign_certificate};
 
 impl KeyServiceAuthority {
-    /// Returns a self-signed root certificate in DER, which is hybrid if there is an ML-DSA key.
+    /// Returns a DER-encoded self-signed root certificate. The certificate is hybrid if an ML-DSA key is configured.
     ///
     /// # Errors
     /// If a key has the wrong type, or its service fails.
@@ -55,7 +55,7 @@ impl KeyServiceAuthority {
         sign_certificate(prepared.map_err(|error| unusable(&error))?, sign).await
     }
 
-    /// Returns a PKCS#10 request in DER, with which another CA can certify the signing key.
+    /// Returns a DER-encoded PKCS#10 request that another CA can use to certify the signing key.
     ///
     /// # Errors
     /// If there is an ML-DSA key, the key has the wrong type, or its service fails.
@@ -117,7 +117,7 @@ fn csr_params(trust_domain: &TrustDomain) -> Result<CertificateParams, rcgen::Er
     Ok(params)
 }
 
-/// Records the message that `rcgen` wants signed, and returns a given signature.
+/// Captures the message that `rcgen` needs signed, and returns a precomputed signature.
 struct DetachedSigner<'a> {
     algorithm: SignatureAlgorithm,
     public_key: &'a [u8],

@@ -1,4 +1,4 @@
-//! Selects the entries that get a place in the size-limited SVID cache.
+//! Selects which entries are kept in the size-limited SVID cache.
 
 use std::cmp::Reverse;
 
@@ -9,7 +9,7 @@ use super::entry_queue::EntryQueue;
 /// An entry's claim to a place, strongest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Rank {
-    /// A stream is open. Such an entry is selected even above the limit.
+    /// The entry has an open stream. These entries are selected even if the limit is exceeded.
     Streamed,
     /// It counts as in use until this time.
     RecentlyUsed(Reverse<Timestamp>),
@@ -18,7 +18,7 @@ pub(super) enum Rank {
         lacks_svid: bool,
         created_at: Timestamp,
     },
-    /// It still has an SVID with this expiry, which is not renewed.
+    /// The entry is unused but still has an SVID with this expiry. The SVID is not renewed.
     Unused(Reverse<Timestamp>),
 }
 
@@ -35,7 +35,7 @@ impl Rank {
         !matches!(self, Self::Unused(_))
     }
 
-    /// When the claim lapses unless the entry is used again.
+    /// Returns the time at which the claim expires if the entry is not used again.
     pub(super) const fn ends_at(self) -> Option<Timestamp> {
         match self {
             Self::RecentlyUsed(Reverse(until)) => Some(until),
@@ -67,7 +67,7 @@ impl Selection {
         self.waiting.set(id, rank);
     }
 
-    /// Selects the best claims, and returns the entries that gained or lost a place.
+    /// Selects the highest-priority claims, and returns the entries that were added to or removed from the selection.
     pub(super) fn rebalance(&mut self) -> Vec<EntryId> {
         let mut moved = Vec::new();
         loop {

@@ -1,7 +1,7 @@
 //! Fetches the pod list from the kubelet, sharing one request among concurrent and closely spaced callers.
 //!
-//! There is at most one request in flight and at most two per second, because a node with many pods returns a megabyte
-//! or more. The last successful response is kept as a fallback.
+//! At most one request is in flight at a time and at most two are sent per second, because the response can be a
+//! megabyte or more on a node with many pods. The last successful response is kept as a fallback.
 
 use std::{
     fmt, io,
@@ -171,7 +171,7 @@ fn is_untrusted(error: &KubernetesError) -> bool {
         if source.kind() == io::ErrorKind::InvalidData)
 }
 
-/// Returns true for errors that a restarting kubelet causes temporarily.
+/// Returns true for transient errors caused by a kubelet restart.
 fn is_transient(error: &KubernetesError) -> bool {
     match error {
         KubernetesError::Http(_) => !is_untrusted(error),

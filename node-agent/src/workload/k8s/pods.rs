@@ -85,7 +85,7 @@ pub enum ContainerLookupError {
     /// The process's cgroups indicate a different pod.
     #[error("the kubelet lists container {0} in another pod, not in the pod of the process")]
     OtherPod(String),
-    /// The container is an ephemeral one, added to a running pod.
+    /// The container is an ephemeral container that was added to a running pod.
     #[error("container {0} is an ephemeral debug container, which has no k8s selectors")]
     EphemeralContainer(String),
 }
@@ -118,8 +118,8 @@ impl Pods {
         Ok(Some(pod.selectors(Some(container))))
     }
 
-    /// Returns the selectors of a named container, or `None` if its pod is not listed. A container without a status yet
-    /// gets only the pod-level selectors.
+    /// Returns the selectors of a named container, or `None` if its pod is not listed. A container that has no status
+    /// yet gets only the pod-level selectors.
     pub fn selectors_by_container_name(&self, name: &ContainerName) -> Option<SelectorValues> {
         let mut pods = self.items.iter().flatten();
         let pod = pods.find(|pod| pod.metadata.has_key(&name.pod))?;

@@ -12,7 +12,7 @@ use super::{AuthorityFilter, AuthorityFilterError};
 use crate::grpc::filtered_stream::{FilteredStream, ReadFilter};
 use crate::network::BoxStream;
 
-/// Bytes per read. Most requests on Unix sockets fit into one.
+/// Bytes per read. Most requests on Unix sockets fit in a single read.
 const CHUNK: usize = 4096;
 
 /// Wraps a connection for a server with this header list limit.
@@ -52,7 +52,7 @@ impl ReadFilter for AuthorityReadFilter {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // This terminates: each iteration feeds the filter, which buffers a bounded amount.
+        // The loop terminates because each iteration feeds the filter, which only buffers a bounded amount of data.
         loop {
             let waiting = self.out.get(self.taken..).unwrap_or_default();
             if !waiting.is_empty() {

@@ -1,4 +1,4 @@
-//! An encoder for tests that uses everything HPACK has: both tables, Huffman code, size updates.
+//! A test encoder that exercises all HPACK features: both tables, Huffman coding and table size updates.
 
 use super::huffman::{CODE_LENGTHS, CODES_BY_LENGTH, SYMBOLS_BY_CODE};
 use super::table::HeaderTable;
@@ -11,7 +11,7 @@ pub(crate) struct FieldEncoding {
     /// Whether an index is used where there is one.
     pub(crate) prefer_table_index: bool,
     pub(crate) huffman: bool,
-    /// A size update before the field, if it is the block's first.
+    /// A table size update to emit before the field, if it is the first field in the block.
     pub(crate) table_size_update: Option<usize>,
 }
 

@@ -38,7 +38,7 @@ const BITS_MAX: usize = 30;
 pub(super) struct CodesOfLength {
     /// The lowest code of this length.
     pub(super) first_code: u64,
-    /// A window below this that does not start with a shorter code starts with a code of this length.
+    /// Exclusive upper bound of the windows that start with a code of this length or shorter.
     limit: u64,
     /// The offset of this length's symbols in [`SYMBOLS_BY_CODE`].
     pub(super) symbol_offset: usize,
@@ -75,7 +75,7 @@ const fn levels() -> [CodesOfLength; BITS_MAX + 1] {
         symbol_offset += count;
         length += 1;
     }
-    // The code is complete: every window starts with some code.
+    // Check that the code is complete, meaning that every window starts with a valid code.
     assert!(next == 1 << 32);
     levels
 }

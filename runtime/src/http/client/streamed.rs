@@ -32,7 +32,7 @@ impl fmt::Debug for StreamedResponse {
 }
 
 impl HttpClient {
-    /// Sends a request, and returns once the response head has arrived. The timeout covers only that.
+    /// Sends a request and returns once the response head has arrived. The timeout does not cover the body.
     ///
     /// # Errors
     /// [`HttpError`] if there is no response.

@@ -32,7 +32,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub enum Redirects {
     /// Return a redirect as the response.
     Never,
-    /// Follow the redirects of a download. Another origin receives no headers, and another host must be public.
+    /// Follow download redirects. Headers are not forwarded to a different origin, and a different host must have a
+    /// public address.
     Download,
     /// Follow 307 with the method, body and credentials, as the standby nodes of Vault and OpenBao require.
     Standby,
@@ -45,7 +46,7 @@ enum Trust {
     Config(Arc<ClientConfig>),
 }
 
-/// A request and the server that it is sent to. A redirect creates the next one.
+/// A request and its target server. Each redirect creates a new hop.
 #[derive(Clone)]
 struct Hop {
     origin: Origin,
@@ -100,13 +101,14 @@ impl<'a> WebRequest<'a> {
         self
     }
 
-    /// Uses a TLS configuration as it is, for a server that presents an SVID.
+    /// Uses the given TLS configuration unchanged, for connecting to a server that presents an SVID.
     pub fn tls_config(mut self, config: Arc<ClientConfig>) -> Self {
         self.trust = Trust::Config(config);
         self
     }
 
-    /// Replaces the default, which is three attempts within the client's timeout for GET, and one for other methods.
+    /// Overrides the retry policy. By default, GET requests are attempted up to three times within the client's
+    /// timeout, and other methods are attempted once.
     pub fn retries(mut self, retries: Retries) -> Self {
         self.retries = retries;
         self
@@ -124,7 +126,7 @@ impl<'a> WebRequest<'a> {
         self
     }
 
-    /// Never uses a proxy. Use it for metadata services, whose address may be configured.
+    /// Bypasses any proxy. Use this for metadata services, which may be configured with a custom address.
     pub fn direct(mut self, is_direct: bool) -> Self {
         self.is_direct = is_direct;
         self
@@ -133,7 +135,7 @@ impl<'a> WebRequest<'a> {
     /// Sends the request, and returns the outcome of the last attempt that completed.
     ///
     /// # Errors
-    /// [`WebError`] if there is no response. An HTTP error status is returned as a response.
+    /// Returns a [`WebError`] if no response is received. An HTTP error status is returned as a normal response.
     pub async fn send(self) -> Result<Response<Bytes>, WebError> {
         let (host, started, mut backoff) = (&self.client.host, Instant::now(), BACKOFF);
         let mut outcome = Box::pin(self.follow_redirects()).await;

@@ -1,8 +1,8 @@
 //! Verifies and records approvals.
 //!
-//! Operators cannot approve their own requests. An approver is a user who had the permission before the request was
-//! opened and still has it. The signature covers only this request, and is made with the key of a recent sign-in or by
-//! an authenticator with user verification.
+//! Operators cannot approve their own requests. An approver must be a user who had the required permission before the
+//! request was opened and still has it. The signature is valid only for this request, and must be made either with the
+//! session key of a recent sign-in or by an authenticator with user verification.
 
 use mintmark_governance::approval::{RequestId, verify_approval};
 use mintmark_governance::grant::Grant;
@@ -35,7 +35,7 @@ impl State {
         body: &ApproveAction,
     ) -> Decision<CommandResult> {
         let (id, approval) = self.check_approval(context.actor, body, context.now)?;
-        // An authenticator's approval arrives without a session, but the audit log must name the approver.
+        // Approvals from an authenticator have no session, but the audit log must still identify the approver.
         let approver = Actor {
             kind: Kind::Operator.into(),
             spiffe_id: approval.operator.clone(),
@@ -99,7 +99,7 @@ impl State {
         })
     }
 
-    /// Validates an approval signed by an authenticator, whose user verification replaces a recent sign-in.
+    /// Validates an approval signed by an authenticator. User verification takes the place of a recent sign-in.
     fn authenticator_approval(
         &self,
         assertion: &Assertion,
@@ -161,8 +161,8 @@ impl State {
         counting.count() >= request.approvals_needed as usize
     }
 
-    /// Returns true if an approved request may no longer be used, because an approver has lost the right to approve or
-    /// the authenticator was revoked. An emergency and an elapsed delay need no approvals.
+    /// Returns true if an approved request can no longer be used, because an approver is no longer authorized or their
+    /// authenticator was revoked. Emergencies and requests whose delay has elapsed do not need approvals.
     #[must_use]
     pub fn has_lost_approvals(&self, request: &ActionRequest, now: Timestamp) -> bool {
         let is_due = request.due_at_ms != 0 && request.due_at_ms <= now.unix_millis();
@@ -182,7 +182,7 @@ impl State {
             .ok_or_else(CommandRefusal::only_people_approve)
     }
 
-    /// Checks that the approver is not the requester and has held a suitable role since before the request.
+    /// Checks that the approver is not the requester, and has held a suitable role since before the request was opened.
     pub(super) fn check_approver(
         &self,
         approver: &str,
@@ -217,8 +217,8 @@ impl State {
         }
     }
 
-    /// Requires a recent sign-in, so that a stolen session key cannot approve. While issuance is held, signing in is
-    /// impossible, so the last sign-in suffices to confirm the restore.
+    /// Requires a recent sign-in, so that a stolen session key cannot be used to approve requests. Signing in is
+    /// impossible while issuance is on hold, so the last sign-in is sufficient for confirming a restore.
     pub(super) fn check_recent_sign_in(
         &self,
         operator: &Operator,

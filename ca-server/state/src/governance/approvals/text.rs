@@ -1,8 +1,8 @@
 //! Renders a critical action as text, from the bytes that approvers sign.
 //!
-//! The text depends only on those bytes: the command, and the diff that was stored with its request. It includes
-//! everything in them that affects the outcome. An action that this build does not know has no description, so it
-//! cannot be approved unread.
+//! The text depends only on the signed bytes, which consist of the command and the diff stored with its request. It
+//! includes every part of them that affects the outcome. Actions that this build does not recognize have no
+//! description, so they cannot be approved without being reviewed.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
     reviewed(&decode_action(action)?)?.approver_text()
 }
 
-/// Lists one value per line, so that a value cannot pass for several.
+/// Lists one value per line, so that a single value cannot be mistaken for several.
 fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -> Vec<String> {
     let lines = fields.flat_map(|(name, values)| {
         values

@@ -1,7 +1,9 @@
-//! The privilege checks of formats 1 to 6, frozen so that old logs replay and mixed clusters agree.
+//! The privilege checks of formats 1 to 6. They are frozen so that old logs replay identically and mixed-version
+//! clusters stay consistent.
 //!
-//! They follow only parents, and recognize an API key only by `key:id:`. Do not fix or reuse them. While a cluster has
-//! such a format, [`State::needs_guards_of_format_7`] keeps the commands that they misjudge out of the log.
+//! These checks follow only parent links, and recognize an API key only by `key:id:`. Do not fix or reuse them. While a
+//! cluster uses one of these formats, [`State::needs_guards_of_format_7`] keeps commands that they would handle
+//! incorrectly out of the log.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -27,8 +29,8 @@ use crate::entries::authorization::ENTRY_DEPTH_MAX;
 use crate::governance::api_keys::api_key_selector;
 
 impl State {
-    /// Returns true if the cluster's format would accept this remote command, although format 7 refuses it or requires
-    /// an approval for it.
+    /// Returns true if the cluster's current format would accept this remote command, but format 7 would reject it or
+    /// require approval.
     #[must_use]
     pub fn needs_guards_of_format_7(&self, actor: &Actor, body: &Body, now: Timestamp) -> bool {
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
@@ -51,7 +53,7 @@ impl State {
                     && self.check_led_nowhere(None, &roles, id).is_ok()
             }),
         };
-        // These formats give a delegation to every entry with the workload's ID.
+        // In these formats, a delegation applies to every entry with the workload's ID.
         let is_delegated = |id: &SpiffeId| self.delegators_to(id).any(|one| Some(*one) != own);
         let by_entry = |entry: &Entry| {
             let id = SpiffeId::parse(&entry.spiffe_id);
@@ -106,7 +108,8 @@ impl State {
         })
     }
 
-    /// A context caches the sets for the whole command: an entry that passes the check never adds to them.
+    /// If a context is given, the sets are cached for the whole command. This is safe because an entry that passes the
+    /// check never adds to them.
     pub(super) fn check_led_nowhere(
         &self,
         context: Option<&ApplyContext<'_>>,

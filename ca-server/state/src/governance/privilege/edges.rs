@@ -1,7 +1,7 @@
-//! The edges of the privilege graph: the ways in which one identity leads to another.
+//! The edges of the privilege graph, which represent the ways in which one identity can be used to obtain another.
 //!
-//! [`State::serves`] and [`State::exchanged_agents`] define the edges. The two directions only select candidates from
-//! the indexes, and filter them by that definition.
+//! The edges are defined by [`State::serves`] and [`State::exchanged_agents`]. Traversal in either direction only
+//! selects candidates from the indexes and filters them using that definition.
 
 use std::iter;
 
@@ -13,13 +13,13 @@ use mintmark_identity::x509pop::METHOD;
 use crate::State;
 use crate::agents::AGENT_ID_SELECTOR;
 
-/// Stands for any agent that attests with an SVID. No real agent has this path.
+/// Placeholder for any agent that attests with an SVID. No real agent has this path.
 const ANY_EXCHANGED_AGENT: &str = "/spire/agent/x509pop";
 
 /// One edge: the holder of `from` can obtain `to`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step<'a> {
-    /// The identity that is held. `/spire/agent/x509pop` stands for any agent that attests with an SVID.
+    /// The source identity. `/spire/agent/x509pop` is a placeholder for any agent that attests with an SVID.
     pub from: SpiffeId,
     /// The identity that it leads to.
     pub to: SpiffeId,
@@ -34,9 +34,9 @@ pub enum Via<'a> {
     Parent(&'a RegistrationEntry),
     /// The node has the selectors of this node alias.
     NodeAlias(&'a RegistrationEntry),
-    /// A token of the parent issuer is exchanged for the entry's SVID.
+    /// A token from the parent issuer is exchanged for the entry's SVID.
     TokenExchange(&'a RegistrationEntry),
-    /// The SVID attests a node, by `x509pop` in mode `spiffe`.
+    /// The SVID is used to attest a node, using `x509pop` in `spiffe` mode.
     NodeAttestation,
 }
 
@@ -80,12 +80,12 @@ impl State {
             return entry.selectors.iter().all(is_shown_by_any_svid);
         }
         let node = self.nodes.get_active(id);
-        // The other selectors of an agent that has not joined yet are unknown, so its ID alone counts.
+        // Match on the ID alone, because the other selectors of an agent are unknown until it has joined.
         named_agents(entry).any(|agent| agent == *id)
             || node.is_some_and(|node| entry.matches(&node.selectors))
     }
 
-    /// The agents that a node can become by attesting with an SVID for this ID.
+    /// Returns the agent IDs that a node can obtain by attesting with an SVID for this ID.
     #[must_use]
     pub fn exchanged_agents(&self, id: &SpiffeId) -> Vec<SpiffeId> {
         let domain = id.trust_domain();
@@ -144,7 +144,7 @@ impl State {
         Box::new(entries.chain(attestations))
     }
 
-    /// The edges that pass through this entry, which need not be stored.
+    /// Returns the edges that pass through this entry. The entry does not have to be stored yet.
     pub(super) fn steps_into_entry<'a>(&'a self, entry: &'a RegistrationEntry) -> Steps<'a> {
         if !entry.parent_id.is_server() {
             return Box::new(iter::once(Step::through(entry.parent_id.clone(), entry)));
@@ -179,8 +179,8 @@ pub(super) fn is_any_exchanged_agent(id: &SpiffeId) -> bool {
     id.path() == ANY_EXCHANGED_AGENT
 }
 
-/// Returns true if an SVID can yield this node selector whatever its ID. All SVIDs share their CA, and the common name
-/// is the entry's first DNS name.
+/// Returns true if any SVID can produce this node selector, regardless of its ID. All SVIDs share the same CA, and the
+/// common name is taken from the entry's first DNS name.
 fn is_shown_by_any_svid(selector: &Selector) -> bool {
     let value = selector.value();
     selector.kind() == METHOD && (value.starts_with("ca:") || value.starts_with("subject:"))

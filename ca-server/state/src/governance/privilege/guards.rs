@@ -1,7 +1,8 @@
-//! The decisions that the privilege model supports: what needs an approval, and what a scoped role may assign.
+//! Decisions based on the privilege model: which actions require approval, and which identities a scoped role may
+//! assign.
 //!
-//! A new path to a privilege always ends in a new entry, join token or key whose identity already leads there. It is
-//! therefore enough to check that one identity against the state before the change.
+//! Any new path to a privilege involves a new entry, join token or key whose identity can already reach that privilege.
+//! It is therefore sufficient to check that identity against the state before the change.
 
 use mintmark_governance::operator::OperatorId;
 use mintmark_governance::permitted_scopes::ScopedRoles;
@@ -16,16 +17,16 @@ use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_GUARDS;
 use crate::core::refusals::{CommandRefusal, Decision};
 
-/// An operator without the role admin who assigns an identity.
+/// A non-admin operator who is assigning an identity.
 #[derive(Clone, Copy)]
 pub(crate) struct Assigner<'a> {
     pub(crate) spiffe_id: &'a str,
     pub(crate) roles: &'a ScopedRoles,
 }
 
-/// Criticality: whether one admin may hand out a credential without an approval.
+/// Criticality checks, which determine whether a single admin may issue a credential without approval.
 impl State {
-    /// Returns true if any entry is marked, or assigns an identity that needs an approval.
+    /// Returns true if any entry has the `admin` or `downstream` flag, or assigns an identity that requires approval.
     pub(crate) fn entries_give_privileges<'a>(
         &self,
         mut entries: impl Iterator<Item = &'a Entry>,
@@ -41,7 +42,7 @@ impl State {
         })
     }
 
-    /// Returns true if the token admits a server, or a node that needs an approval.
+    /// Returns true if the token admits a server, or admits a node whose identity requires approval.
     pub(crate) fn token_gives_privileges(&self, alias: &str, sha256: &[u8]) -> bool {
         if SpiffeId::parse(alias).is_ok_and(|id| id.is_server()) {
             return true;
@@ -52,7 +53,8 @@ impl State {
         }
     }
 
-    /// Returns true if a secret of this key has a role. Its holder keeps that role after losing their own.
+    /// Returns true if a secret for this key grants a role. Anyone holding the secret would keep that role after losing
+    /// their own role.
     pub(crate) fn key_gives_privileges(&self, id: &str) -> bool {
         id.parse().is_ok_and(|id| match self.format_version() {
             ..FORMAT_GUARDS => self.key_gave_privileges(&id),
@@ -60,7 +62,7 @@ impl State {
         })
     }
 
-    /// Returns true if creating a key with this ID needs an approval, as in a cluster where a grant matches every key.
+    /// Returns true if creating a key with this ID requires approval, for example because a grant matches every key.
     pub(crate) fn new_key_gives_privileges(&self, id: Option<&str>) -> bool {
         let by_id = |id| self.key_gives_privileges(id);
         self.format_version() >= FORMAT_GUARDS
@@ -74,16 +76,16 @@ impl State {
         !self.grants.matching(&shown).is_empty()
     }
 
-    /// Secrets are exempt: an admin manages all of them, and can allow any entry to read one.
+    /// Secrets are exempt, because an admin already manages all secrets and can allow any entry to read them.
     pub(super) fn is_guarded_by_approvals(&self, holder: Holder<'_>) -> bool {
         let is_guarded = |one: &Privilege<'_>| !matches!(one, Privilege::Secret(_));
         self.find_privilege(holder, is_guarded).is_some()
     }
 }
 
-/// Scopes: which identities a tenant or a developer may assign.
+/// Scope checks, which determine the identities that a tenant or developer may assign.
 impl State {
-    /// Refuses a node alias that leads to a privilege of others.
+    /// Rejects a node alias that would grant access to someone else's privileges.
     pub(crate) fn check_may_name_node(&self, by: Assigner<'_>, id: &SpiffeId) -> Decision<()> {
         if self.format_version() < FORMAT_GUARDS {
             return self.check_led_nowhere(None, by.roles, id);
@@ -92,8 +94,8 @@ impl State {
         self.check_no_foreign_delegation(own_operator_id(by.spiffe_id), id)
     }
 
-    /// Refuses to create, change or delete an entry that is marked, or whose identity leads to a role or to a secret
-    /// that the actor does not manage.
+    /// Rejects creating, updating or deleting an entry that has the `admin` or `downstream` flag, or whose identity
+    /// grants access to a role or to a secret that the actor does not manage.
     pub(crate) fn check_unprivileged_entry(
         &self,
         context: &ApplyContext<'_>,
@@ -110,7 +112,7 @@ impl State {
         }
     }
 
-    /// Refuses an entry that opens a new path to another person's delegation.
+    /// Rejects an entry that creates a new path to another user's delegation.
     pub(crate) fn check_no_new_path_to_delegation(
         &self,
         context: &ApplyContext<'_>,
@@ -124,7 +126,8 @@ impl State {
         self.check_no_foreign_delegation(own, &entry.spiffe_id)
     }
 
-    /// Returns true if a minted SVID for this ID has or leads to a role or a mark.
+    /// Returns true if a minted SVID for this ID would directly or indirectly grant a role, or the `admin` or
+    /// `downstream` flag.
     pub(crate) fn mint_gives_role(&self, context: &ApplyContext<'_>, id: &SpiffeId) -> bool {
         match self.format_version() {
             ..FORMAT_GUARDS => self.led_to_role(Some(context), id),
@@ -176,7 +179,8 @@ pub(super) fn own_operator_id(spiffe_id: &str) -> Option<OperatorId> {
     SpiffeId::parse(spiffe_id).ok()?.operator()
 }
 
-/// Returns true if storing the entry lets new processes obtain its identity, or the same ones for longer.
+/// Returns true if storing the entry would allow additional processes to obtain its identity, or extend the access of
+/// existing processes.
 pub(super) fn opens_path(entry: &RegistrationEntry, existing: Option<&RegistrationEntry>) -> bool {
     existing.is_none_or(|old| {
         let is_extended = |end| entry.expires_at.is_none_or(|new| new > end);

@@ -23,14 +23,14 @@ pub enum Target<'a> {
 }
 
 impl State {
-    /// Iterates lazily over the edges that lead to the target, nearest first.
+    /// Lazily iterates over the edges that lead to the target, nearest first.
     pub fn steps_to<'a>(&'a self, target: Target<'a>) -> impl Iterator<Item = Step<'a>> + use<'a> {
         let mut walk = Walk::up(self);
         self.add_target(&mut walk, target);
         walk
     }
 
-    /// Returns the unused join tokens that lead to the target, ordered by expiry.
+    /// Returns the unused join tokens that can be used to obtain the target, ordered by expiry.
     #[must_use]
     pub fn join_tokens_to<'a>(&'a self, target: Target<'a>) -> Vec<&'a JoinToken> {
         self.steps_and_tokens_to([target]).1
@@ -55,7 +55,7 @@ impl State {
         )
     }
 
-    /// Iterates over the API keys that hold this grant, which need not be stored yet.
+    /// Iterates over the API keys that hold this grant. The grant does not have to be stored yet.
     pub fn api_keys_with<'a>(&'a self, grant: &Grant) -> impl Iterator<Item = &'a ApiKey> {
         let keys = self.api_keys.values();
         keys.filter(|key| grant.is_held_by(&self.api_key_selectors(&key.id)))
@@ -66,7 +66,7 @@ impl State {
             Target::Identity(id) => walk.visit(id.clone()),
             Target::Entry(entry) => walk.visit_entry(entry),
             Target::Secret(secret) => {
-                // The walk takes the entry that was added last first.
+                // Reverse the order, because the walk visits the most recently added entry first.
                 let ids = secret.entry_ids.iter().rev();
                 let entries = ids.filter_map(|id| self.entries.get(id));
                 entries.for_each(|entry| walk.visit_entry(entry));
@@ -81,15 +81,15 @@ impl State {
             alias: &token.alias_spiffe_id,
             sha256: &token.token_sha256,
         });
-        // An upward walk lists the exchangeable IDs that have an entry, and the alias has none yet.
+        // An upward walk finds only exchangeable IDs that have an entry, and the alias does not have an entry yet.
         let exchanged = |id| self.exchanged_agents(id);
         let any = ids.iter().flat_map(exchanged).find(is_any_exchanged_agent);
         ids.extend(any);
         ids
     }
 
-    /// Returns true if an entry refers to an ID that no entry gives. The ID of an exchangeable SVID is only implied, so
-    /// it is not worth reporting.
+    /// Returns true if an entry refers to an ID that is not assigned by any entry. IDs of exchangeable SVIDs are only
+    /// implied, so they are not reported.
     #[must_use]
     pub fn is_unclaimed(&self, step: &Step<'_>) -> bool {
         let is_given = |step: Step<'_>| {

@@ -1,8 +1,8 @@
 //! Limits on commands whose content comes from a Kubernetes resource or an import.
 //!
-//! The server or operator that relays such a command has more rights than the author of its content. The actor's
-//! `source` takes those rights away: it never grants any. Formats before 7 have no such field, so the relaying code
-//! also runs these checks before it proposes.
+//! The server or operator that relays such a command has more permissions than the author of its content. The actor's
+//! `source` field can only restrict permissions, never extend them. The field does not exist before format 7, so the
+//! relaying code also runs these checks before proposing the command.
 
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -18,7 +18,8 @@ use crate::core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 use crate::governance::approvals::decode_action;
 
 impl State {
-    /// Returns the actor for a command with content from `source`, if the cluster's format can express that.
+    /// Returns the actor for a command whose content comes from `source`, restricted accordingly if the cluster's
+    /// format supports it.
     #[must_use]
     pub fn limited_actor(&self, actor: Actor, source: Source, allow_roles: bool) -> Actor {
         if self.format_version() < FORMAT_GUARDS {
@@ -31,7 +32,8 @@ impl State {
         }
     }
 
-    /// Checks that `source` may create this entry, or update `existing` to it, as `apply()` does from format 7.
+    /// Checks that `source` may create this entry, or replace `existing` with it. `apply()` performs the same check
+    /// from format 7 onwards.
     ///
     /// # Errors
     /// The message for the user.
@@ -46,7 +48,7 @@ impl State {
         checked.map_err(message)
     }
 
-    /// Checks that `source` may begin or change a federation, as `apply()` does from format 7.
+    /// Checks that `source` may create or update a federation. `apply()` performs the same check from format 7 onwards.
     ///
     /// # Errors
     /// The message for the user.
@@ -87,7 +89,8 @@ impl State {
         }
     }
 
-    /// An operator's import waits for the approval like any other command, but a resource has no requester.
+    /// An operator's import can wait for approval like any other command. A Kubernetes resource cannot, because it has
+    /// no requester.
     fn check_relayed_federation(&self, source: Source) -> Decision<()> {
         match source == Source::Kubernetes && self.approval_rule().is_some() {
             true => Err(CommandRefusal::resource_federation_needs_approval()),

@@ -1,7 +1,7 @@
-//! The path prefixes of SVIDs that attest nodes, by `x509pop` in mode `spiffe`.
+//! The path prefixes of SVIDs that can be used for node attestation with `x509pop` in `spiffe` mode.
 //!
-//! The prefix is part of each server's configuration, but `apply()` can use only replicated state. A server therefore
-//! records a prefix other than the default. The default always counts.
+//! The prefix is set in each server's configuration, but `apply()` can use only replicated state. Each server therefore
+//! records its prefix in the state if it differs from the default. The default prefix always applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -53,7 +53,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Continues upward from one entry, without the other entries for its SPIFFE ID.
+    /// Continues upward from a single entry, ignoring other entries with the same SPIFFE ID.
     pub(super) fn visit_entry(&mut self, entry: &'a RegistrationEntry) {
         self.pending.push(self.state.steps_into_entry(entry));
     }
