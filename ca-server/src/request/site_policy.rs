@@ -31,11 +31,10 @@ impl RequestGuard {
         proposer: Proposer,
         action: &Body,
     ) -> Result<Proposer, ApiError> {
-        self.consult_policy(proposer, action, Denial::Recorded)
-            .await
+        self.consult_policy(proposer, action, None).await
     }
 
-    /// Evaluates the policy for a dry run, without recording an audit event.
+    /// Evaluates the policy on the state of a dry run, without recording an audit event.
     ///
     /// # Errors
     /// As for [`Self::evaluate_site_policy`].
@@ -43,25 +42,29 @@ impl RequestGuard {
         &self,
         proposer: Proposer,
         action: &Body,
+        dry_run: &State,
     ) -> Result<Proposer, ApiError> {
-        self.consult_policy(proposer, action, Denial::Unrecorded)
-            .await
+        self.consult_policy(proposer, action, Some(dry_run)).await
     }
 
     async fn consult_policy(
         &self,
         mut proposer: Proposer,
         action: &Body,
-        denial: Denial,
+        dry_run: Option<&State>,
     ) -> Result<Proposer, ApiError> {
         let actor = &proposer.actor;
         let now = self.host.clock.now();
-        let asked = self.consensus.read(|state| {
+        let question = |state: &State| {
             let policy = state.policy();
             let was_asked = actor.policy_revision == policy.revision;
             (!was_asked && state.is_subject_to_policy(actor, action))
                 .then(|| (policy.clone(), state.changes_of(actor, action)))
-        });
+        };
+        let (asked, denial) = match dry_run {
+            Some(state) => (question(state), Denial::Unrecorded),
+            None => (self.consensus.read(question), Denial::Recorded),
+        };
         let Some((policy, changes)) = asked else {
             return Ok(proposer);
         };

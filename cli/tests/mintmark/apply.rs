@@ -596,6 +596,25 @@ fn a_dry_run_refuses_every_kind_of_change_that_the_real_run_refuses() {
 }
 
 #[test]
+fn in_a_dry_run_the_policy_sees_the_entries_of_the_same_run() {
+    let cluster = Cluster::start();
+    cluster.write_everything();
+    cluster.sign_in();
+    let rule = r#"input.action == "secret.allow"; endswith(input.entry.spiffe_id, "/lab")"#;
+    cluster.write(
+        "lab.rego",
+        format!("package mintmark\ndeny contains \"no\" if {{ {rule} }}\n"),
+    );
+    cluster.run(0, "policy update lab.rego");
+    let secrets = "secrets:\n- {name: db, allow: [\"spiffe://example.org/lab\"]}\n";
+    cluster.write("a.yaml", format!("entries:\n{}{secrets}", entry("lab", "")));
+    for flag in [" --dry-run", ""] {
+        let changes = cluster.changes(1, &format!("apply -f a.yaml --context ci{flag}"));
+        assert_eq!(changes[1], "failed create secret-access", "{flag}");
+    }
+}
+
+#[test]
 fn a_dry_run_checks_an_entry_under_an_issuer_of_the_same_run() {
     let cluster = Cluster::start();
     let rejected = entry("job", "").replace("/node", "/spire/issuer/github");

@@ -146,9 +146,9 @@ impl<'a> Rehearsal<'a> {
         // An auditor who is reviewing a change needs to know whether it is valid, so a permission error would not be
         // useful.
         let is_read_only = permit.view(&state).is_unrestricted()
-            && permit
-                .permitted_scopes(&state, Permission::RegisterTemporarily)
-                .is_nowhere();
+            && [Permission::RegisterTemporarily, Permission::RevokeAccess]
+                .into_iter()
+                .all(|one| permit.permitted_scopes(&state, one).is_nowhere());
         let mut proposer = permit.proposer();
         if is_read_only {
             proposer.actor = Actor {
@@ -190,7 +190,9 @@ impl<'a> Rehearsal<'a> {
     }
 
     async fn try_command(&mut self, body: Body) -> Result<Vec<ItemResult>, ApiError> {
-        let judged = self.guard.preview_site_policy(self.proposer.clone(), &body);
+        let judged = self
+            .guard
+            .preview_site_policy(self.proposer.clone(), &body, &self.state);
         let actor = Box::pin(judged).await?.actor;
         let now = self.guard.host.clock.now();
         let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);

@@ -235,7 +235,7 @@ async fn a_token_for_several_identities_gives_the_one_that_is_named() {
         refused
             .unwrap_err()
             .message()
-            .contains("gives spiffe://example.org/ci/admin")
+            .contains("for spiffe://example.org/ci/admin matches")
     );
     let given = place
         .exchange(&key, &token, named("spiffe://example.org/ci/test"))

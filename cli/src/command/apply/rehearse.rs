@@ -31,12 +31,6 @@ pub async fn rehearse(changes: &mut [Change], target: &Target<'_>) -> Result<(),
         }
         entry_places.extend((change.kind == Kind::Entries).then_some(place));
     }
-    // The server only evaluates its current policy, so policy changes must come last in the dry run.
-    others.sort_by_key(|(place, _)| {
-        changes
-            .get(*place)
-            .is_some_and(|one| one.kind == Kind::Policy)
-    });
     let (other_places, others): (Vec<_>, Vec<_>) = others.into_iter().unzip();
     let checked = dry_run::check_all(&created, &updated, &deleted, &others, target.context).await?;
     let mut refusals = Vec::from_iter(changes.iter().map(|_| None));
@@ -129,7 +123,6 @@ fn other_change(change: &Change) -> Option<OtherChange> {
         Action::CreateEntry(_) | Action::UpdateEntry(..) | Action::DeleteEntry => return None,
     };
     let stage = match (change.kind < Kind::Entries, change.is_deletion()) {
-        _ if change.kind == Kind::Policy => Stage::Last,
         (true, false) => Stage::First,
         (true, true) => Stage::Last,
         (false, _) => Stage::AfterUpdates,

@@ -139,7 +139,7 @@ fn warn_about_access(needs_approval: bool, is_read_only: bool) {
     }
     if is_read_only {
         print_note(
-            "warning: your roles cannot create or update entries, so roles, the policy and approvals were not checked",
+            "warning: your roles are read-only, so roles, the policy and approvals were not checked",
         );
     }
 }
