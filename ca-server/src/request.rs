@@ -1,7 +1,8 @@
 //! Authenticates, authorizes and rate-limits every request before it reaches a service.
 //!
-//! A method obtains its [`Permit`] from [`RequestGuard::authorize`] before it reads or changes anything. Rate limits
-//! are checked before any cryptography. An unauthenticated request reaches the log only if the state would accept it.
+//! Each method obtains a [`Permit`] from [`RequestGuard::authorize`] before it reads or changes anything. Rate limits
+//! are checked before any cryptographic operation. An unauthenticated request is only written to the log if the state
+//! machine would accept it.
 
 pub mod admin_socket_uses;
 pub mod approval;
@@ -107,8 +108,8 @@ impl RequestGuard {
         self.peer(request.extensions().get::<ConnectionInfo>())
     }
 
-    /// Authenticates and authorizes a request. A denial that makes an agent discard its identity is first confirmed
-    /// with a read index, because this server may be behind.
+    /// Authenticates and authorizes a request. Denials that would cause an agent to discard its identity are first
+    /// confirmed with a read index, because this server's state may be stale.
     ///
     /// # Errors
     /// Fails if policy denies the request, or the denial cannot be confirmed.
@@ -206,7 +207,7 @@ impl RequestGuard {
         }
     }
 
-    /// Records that an agent presented its newest SVID, which invalidates the previous one in case it was copied.
+    /// Records that an agent presented its newest SVID. This invalidates the previous SVID, in case it was copied.
     fn note_use(&self, agent: &AgentCaller) {
         let pending = self.consensus.read(|state| {
             let node = state.agent_record(&agent.id);
@@ -232,12 +233,13 @@ impl RequestGuard {
         }
     }
 
-    /// Waits for the caller's turn to run a query whose cost grows with the state. Each caller runs one at a time.
+    /// Acquires the caller's slot for a query whose cost grows with the size of the state. Each caller can run only one
+    /// such query at a time.
     pub async fn acquire_query_slot(&self, caller: &Caller) -> QuerySlot {
         self.query_limiter.acquire(caller.rate_limit_key()).await
     }
 
-    /// Runs such a query against the state, once it is the caller's turn.
+    /// Acquires the caller's query slot and runs a query against the state.
     pub async fn read_with_query_slot<R>(
         &self,
         caller: &Caller,
@@ -246,6 +248,23 @@ impl RequestGuard {
         let mut slot = self.acquire_query_slot(caller).await;
         self.consensus
             .read(|state| slot.run_timed(|| read_state(state)))
+    }
+
+    /// Runs one short step of a search. The cooldown is skipped as long as the server has burst allowance left.
+    pub async fn scan_step<R>(&self, caller: &Caller, step: impl FnOnce(&State) -> R) -> R {
+        // Yield explicitly. When there is no cooldown, the search would otherwise occupy its thread until it completes.
+        tokio::task::yield_now().await;
+        let mut slot = self.acquire_query_slot(caller).await;
+        let result = self.consensus.read(|state| slot.run_timed(|| step(state)));
+        self.query_limiter.release_with_burst(slot);
+        result
+    }
+
+    /// Copies the state, after waiting in a queue that is shared by all callers.
+    pub async fn copy_state(&self, slot: &mut QuerySlot) -> State {
+        let mut shared = self.query_limiter.acquire_for_copy().await;
+        let copy = |state: &State| shared.run_timed(|| state.clone());
+        slot.run_timed(|| self.consensus.read(copy))
     }
 
     /// Records a failed node attestation.
@@ -281,8 +300,8 @@ impl RequestGuard {
         self.denials.record_secret_denial(caller, target);
     }
 
-    /// Checks that an agent may renew its SVID by key. One that can re-attest must do so, unless it attested within
-    /// `grace`.
+    /// Checks that an agent may renew its SVID using only its key. An agent that supports re-attestation must re-attest
+    /// instead, unless it last attested within `grace`.
     ///
     /// # Errors
     /// Returns [`ApiError::MustReattest`] otherwise.
@@ -305,9 +324,10 @@ impl RequestGuard {
         Ok(())
     }
 
-    /// Proposes a command for an unauthenticated caller, but only if the state would accept it. A rejected command
-    /// stays out of the log, because it may carry a token that is still valid, and such callers must not be able to
-    /// fill the log. `subject` names the subject of the rejection, and must not reveal a secret of the caller.
+    /// Proposes a command for an unauthenticated caller, but only if the state machine would accept it. Rejected
+    /// commands are kept out of the log, because they may contain a token that is still valid and because
+    /// unauthenticated callers must not be able to fill the log. `subject` provides the subject recorded for a
+    /// rejection, and must not reveal any of the caller's secrets.
     ///
     /// # Errors
     /// See [`Self::propose`].
@@ -324,7 +344,7 @@ impl RequestGuard {
         let now = self.host.clock.now();
         let foreseen = |state: &State| check_accepted(&state.precheck_command(&actor, &body, now));
         if self.consensus.read(foreseen).is_err() {
-            // Something just created through another server may not have been replicated here yet.
+            // An object that was just created through another server may not have been replicated to this server yet.
             let read = self.consensus.read_index().await;
             read.map_err(|_| ApiError::StaleState)?;
             let (refused, subject) = self
@@ -344,7 +364,7 @@ impl RequestGuard {
     }
 
     /// Confirms a denial by waiting for a read index. This is rate-limited, so that a repeatedly denied caller cannot
-    /// load the leader. Fails under clock skew, since the server cannot then judge expiry.
+    /// overload the leader. Fails if the clock is skewed, since expiry cannot then be checked reliably.
     async fn confirm(&self, caller: &Caller) -> Result<(), ApiError> {
         if let Some(skew) = self.consensus.check_clock().skew() {
             return Err(IssueError::ClockSkew(skew).into());
@@ -354,8 +374,8 @@ impl RequestGuard {
         read.map_err(|_| ApiError::StaleState)
     }
 
-    /// Checks that this server's state is fresh enough to serve to agents and the public. Otherwise agents keep their
-    /// state and try another server.
+    /// Checks that this server's state is fresh enough to serve to agents and public clients. If it is not, agents keep
+    /// their current state and try another server.
     ///
     /// # Errors
     /// Returns [`ApiError::StaleState`] after [`LEADER_SILENCE_MAX`] without a quorum.
@@ -363,7 +383,7 @@ impl RequestGuard {
         Self::fresh_within(self.consensus.time_since_quorum(), LEADER_SILENCE_MAX)
     }
 
-    /// Checks that this server's state is fresh enough to know whether the permit's role was revoked.
+    /// Checks that this server's state is fresh enough to determine whether the permit's role has been revoked.
     ///
     /// # Errors
     /// Returns [`ApiError::StaleState`] after one second without a quorum.
@@ -386,7 +406,7 @@ impl RequestGuard {
     /// command needs approval, an approval request is proposed instead.
     ///
     /// # Errors
-    /// Fails if the command is not committed, or the state rejects it as a whole.
+    /// Fails if the command is not committed, or if the state machine rejects the entire command.
     pub async fn propose(
         &self,
         mut proposer: Proposer,
@@ -398,7 +418,7 @@ impl RequestGuard {
         let proposer = Box::pin(self.evaluate_site_policy(proposer, &body)).await?;
         let actor = &proposer.actor;
         let needs_approval = |state: &State| state.needs_approval(actor, &body);
-        // Most commands come from agents, which need none: they do not wait for the state.
+        // Most commands come from agents and never need approval, so avoid waiting for the state lock in that case.
         let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
             && actor.approved_request.is_empty();
         let now = self.host.clock.now();
@@ -422,7 +442,7 @@ impl RequestGuard {
     }
 
     /// Checks the cluster's format early, for handlers whose lookups would otherwise fail first with a misleading
-    /// error. Safety does not depend on it: `Consensus::propose` checks every command.
+    /// error. This is not required for safety, since `Consensus::propose` checks every command.
     ///
     /// # Errors
     /// Returns [`ApiError::Refused`] with upgrade instructions.
@@ -437,7 +457,7 @@ impl RequestGuard {
         })
     }
 
-    /// Checks that `id`, from the request's `field`, is an agent of our trust domain.
+    /// Checks that `id`, taken from the request's `field`, is an agent ID in our trust domain.
     ///
     /// # Errors
     /// Fails if it is not.
@@ -459,8 +479,8 @@ impl RequestGuard {
     }
 }
 
-/// Returns the agent ID as the audit subject only if that agent exists. Otherwise its path is caller input, which may
-/// be a token for something else.
+/// Returns the agent ID as the audit subject only if that agent exists. Otherwise, the ID's path is untrusted input and
+/// may contain a token intended for something else.
 pub fn audit_subject_if_agent_known(agent: &SpiffeId) -> impl Fn(&State) -> String {
     move |state| match state.agent_record(agent) {
         Some(_) => agent.to_string(),
@@ -468,7 +488,7 @@ pub fn audit_subject_if_agent_known(agent: &SpiffeId) -> impl Fn(&State) -> Stri
     }
 }
 
-/// Returns the audit action of a command that an unauthenticated caller can cause.
+/// Returns the audit action for a command that can be triggered by an unauthenticated caller.
 fn leaf_action(body: &command::Body) -> &'static str {
     match body {
         command::Body::AttestNode(_) => "agent.attest",

@@ -34,7 +34,8 @@ Exit codes:
   5 unreachable or no quorum   6 conflict   7 timed out, outcome unknown   8 a check found a problem
   126, 127 a wrapped command cannot be executed, or is not found
 
-Add --help to any command for its flags and examples. To look up an error code, run `mintmark help MM-1203`."
+Add --help to any command for its flags and examples.
+Look up an error code with `mintmark help MM-1203`."
 )]
 pub struct Cli {
     /// Flags accepted by every command.

@@ -5,7 +5,6 @@
 mod explain_pod;
 mod installation;
 mod objects;
-mod program;
 mod tunnel;
 
 use std::ffi::OsStr;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 
 use clap::{Args, Parser, Subcommand};
 use mintmark_cli_common::context::Context;
+use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_cli_common::output::{Output, OutputFormat};
 use mintmark_client::approval_args::ApprovalArgs;
 use mintmark_client::connect::ConnectArgs;
@@ -23,7 +23,6 @@ use mintmark_runtime::host::Host;
 
 use self::explain_pod::ExplainPodArgs;
 use self::installation::{ClusterInstallation, DaemonPod};
-use self::program::Kubectl;
 use self::tunnel::{AGENT_SOCKET, KubectlNetwork, SERVER_SOCKET};
 use crate::args::Color;
 use crate::command;
@@ -208,8 +207,8 @@ fn not_ready(pod: &DaemonPod) -> Finding {
     }
 }
 
-/// Adapts a finding's advice to a Helm installation. A command meant for a server is rewritten to run from this
-/// machine, relying on servers being named after their pods.
+/// Adapts a finding's advice to a Helm installation. Server commands are rewritten to run from this machine, which
+/// assumes that each server is named after its pod.
 fn advise_for_chart(finding: Finding, server: &DaemonPod) -> Finding {
     let value = match finding.id {
         "servers" if finding.fix.starts_with("mintmark token server") => Some("servers.count=3"),

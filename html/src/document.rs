@@ -2,7 +2,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-/// Colours, type and tables. Each page appends its own rules.
+/// Base styles for colours, typography and tables. Each page appends its own rules.
 pub const BASE_STYLE: &str = include_str!("base.css");
 
 /// Response headers that prevent caching, content sniffing, framing and referrer leaks.
@@ -43,7 +43,8 @@ impl Document<'_> {
     }
 }
 
-/// Replaces each invisible character with its code point. Templates emit none, so any that occur come from data.
+/// Replaces each invisible character with its code point. Templates never contain such characters, so they can only
+/// come from data.
 fn reveal_invisible(markup: &Markup) -> Markup {
     let mut revealed = String::with_capacity(markup.0.len());
     for c in markup.0.chars() {

@@ -1,6 +1,6 @@
 //! Formats human-readable times, such as `in 3 h 20 min`.
 //!
-//! At most two units are shown, and the second only if it is nonzero.
+//! At most two units are shown. The second unit is omitted if it is zero.
 
 use std::time::Duration;
 

@@ -2,13 +2,22 @@
 
 use std::fmt::Display;
 
-/// Formats a number with a regular noun in the singular or plural: `1 entry`, `2 entries`.
+/// Formats a count followed by the singular or plural of a regular noun, such as `1 entry` or `2 entries`.
 pub fn count(number: impl Display, noun: &str) -> String {
     let number = number.to_string();
     match noun.strip_suffix('y') {
         _ if number == "1" => format!("1 {noun}"),
         Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{number} {stem}ies"),
         _ => format!("{number} {noun}s"),
+    }
+}
+
+/// Formats a number with thousands separators.
+#[must_use]
+pub fn format_number(number: u64) -> String {
+    match number / 1_000 {
+        0 => number.to_string(),
+        thousands => format!("{},{:03}", format_number(thousands), number % 1_000),
     }
 }
 
@@ -52,6 +61,7 @@ mod tests {
         assert_eq!(count(0, "entry"), "0 entries");
         assert_eq!(count(2, "API key"), "2 API keys");
         assert_eq!(count(11, "node"), "11 nodes");
+        assert_eq!(count(format_number(1_002_030), "node"), "1,002,030 nodes");
     }
 
     #[test]

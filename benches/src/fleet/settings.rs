@@ -26,6 +26,8 @@ pub enum Scenario {
     SharedEntries,
     /// Memory of an agent process, and its new-entry latency with many entries
     LargeAgent,
+    /// Response time and CPU of each page of the web console
+    Console,
     /// Issuance, CA rotation and joining with delay and loss between three servers
     Delay,
     /// Goodput at a multiple of the peak throughput
@@ -65,7 +67,7 @@ pub struct Settings {
     /// Scenarios to run
     #[arg(long, value_delimiter = ',', default_value = "enrol,idle,new-entry")]
     pub scenarios: Vec<Scenario>,
-    /// Sizes through which the fleet grows. shared-entries and soak use the first
+    /// Sizes through which the fleet grows. shared-entries, console and soak use the first
     #[arg(long, value_delimiter = ',', default_value = "100")]
     pub agents: Vec<usize>,
     /// Voting servers. delay and scale-out always have three, and SPIRE one
@@ -101,6 +103,12 @@ pub struct Settings {
     /// Entry count of large-agent
     #[arg(long, default_value_t = 100_000)]
     pub agent_entries: usize,
+    /// Attested agents of console, including the connected ones of --agents
+    #[arg(long, default_value_t = 10_000)]
+    pub console_agents: usize,
+    /// Entry count of console
+    #[arg(long, default_value_t = 100_000)]
+    pub console_entries: usize,
     /// Round-trip times of delay
     #[arg(long, value_delimiter = ',', default_value = "150,300")]
     pub round_trip_ms: Vec<u64>,

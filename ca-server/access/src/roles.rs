@@ -1,13 +1,13 @@
 //! The table of actions, one per RPC, and the roles that may perform them.
 //!
-//! For SPIRE's methods the table matches SPIRE's default policy, so that its agents, CLI and API clients behave as
-//! expected. Operators are authorized by the action's permission, which `mintmark_governance::role` maps to operator
-//! roles. No operator role grants an action that has no permission.
+//! For SPIRE's methods, the table matches SPIRE's default policy, so that SPIRE agents, the SPIRE CLI and API clients
+//! behave as expected. Operators are authorized based on the action's permission, which `mintmark_governance::role`
+//! maps to operator roles. An action without a permission cannot be granted by any operator role.
 
 use mintmark_governance::role::{self, Permission};
 use mintmark_runtime::metrics::svids::SvidKind;
 
-/// A built-in role that follows from how the caller authenticated.
+/// A built-in role, determined by how the caller authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CallerRole {
     /// Connected to the admin socket.
@@ -244,6 +244,10 @@ actions! {
     ExplainAccess = "mintmark.cluster.ExplainAccess", ADMINS, Read;
     /// Search entries by keyword.
     FindEntries = "mintmark.cluster.FindEntries", ADMINS, Read;
+    /// Search agents by keyword and connection state.
+    FindAgents = "mintmark.cluster.FindAgents", ADMINS, Read;
+    /// Count issued SVIDs over time.
+    CountIssuances = "mintmark.cluster.CountIssuances", ADMINS, Read;
     /// List upcoming expirations.
     ListExpiring = "mintmark.cluster.ListExpiring", ADMINS, Read;
     /// Record the hash of a report in the audit log.
@@ -360,7 +364,7 @@ actions! {
     ListTpmEnrolments = "mintmark.node.ListTpmEnrolments", ADMINS, ReadClusterWide;
     /// Delete the enrolment of a TPM, and evict its agent.
     DeleteTpmEnrolment = "mintmark.node.DeleteTpmEnrolment", ADMINS, RevokeAccess;
-    /// Let a cloud VM join once more with its identity document.
+    /// Allow a cloud VM to attest once more with its identity document.
     ReadmitInstance = "mintmark.node.ReadmitInstance", ADMINS, GrantPrivileges;
     /// Connect a Kubernetes cluster, or change its assignment.
     ConnectKubernetesCluster = "mintmark.kubernetes.ConnectCluster", ADMINS, GrantPrivileges;

@@ -309,6 +309,8 @@ const RIGHTS: &[(&str, &str)] = &[
     ("mintmark.cluster.CheckEntries", "ASTDU"),
     ("mintmark.cluster.ExplainAccess", "ASTDU"),
     ("mintmark.cluster.FindEntries", "ASTDU"),
+    ("mintmark.cluster.FindAgents", "ASTDU"),
+    ("mintmark.cluster.CountIssuances", "ASTDU"),
     ("mintmark.cluster.ListExpiring", "ASTDU"),
     ("mintmark.compliance.RecordReport", "ASTDU"),
     ("mintmark.compliance.ConfirmGrant", "A"),

@@ -1,8 +1,10 @@
 //! A view of the state restricted to a caller's scopes (`state::rights`).
 //!
-//! Responses that contain entries, agents or audit events must take them from a [`ScopedState`], which only a permit
-//! provides. Objects outside the caller's scopes appear not to exist. The view does not govern what an agent may serve,
-//! which follows from its entries.
+//! Responses that contain entries, agents or audit events must read them from a [`ScopedState`], which can be obtained
+//! only from a permit. Objects outside the caller's scopes appear not to exist. The view does not control which
+//! identities an agent may serve, since that is determined by the agent's entries.
+
+use std::sync::Arc;
 
 use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_governance::workload_secret::WorkloadSecret;
@@ -15,10 +17,10 @@ use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, Leaf};
 use mintmark_proto::mintmark::state::v1::{AttestedNode, JoinToken};
 
 use mintmark_queries::access_paths::{Origin, paths_to};
-use mintmark_queries::explain::{NearMatch, explain_selectors, explain_spiffe_id};
+use mintmark_queries::explain::{NearMatches, explain_selectors, explain_spiffe_id};
 use mintmark_state::{Holder, NodeNameConflict, Privilege, State, Step, Target};
 
-/// The visible end of a path to an identity or a secret.
+/// The trailing part of a path to an identity or secret that is visible to the caller.
 #[derive(Debug)]
 pub struct VisiblePath<'a> {
     /// `None` if the path starts outside the caller's scopes.
@@ -53,7 +55,7 @@ impl<'a> ScopedState<'a> {
         entry.filter(|entry| self.shows(entry))
     }
 
-    /// Scans `count` entries after `after`. Returns the visible ones, and a cursor if there may be more.
+    /// Scans `count` entries, starting after `after`. Returns the visible entries, and a cursor if there may be more.
     #[must_use]
     pub fn next_entries(
         &self,
@@ -83,6 +85,17 @@ impl<'a> ScopedState<'a> {
         let last = last.map(|entry| (entry.spiffe_id.clone(), entry.id.clone()));
         next.retain(|entry| self.shows(entry));
         (next, last)
+    }
+
+    /// Returns the entries that a visible agent may serve.
+    #[must_use]
+    pub fn entries_of_agent(&self, agent: &SpiffeId, now: Timestamp) -> Vec<&'a RegistrationEntry> {
+        if !self.shows_agent(agent) {
+            return Vec::new();
+        }
+        let mut entries = self.state.authorized_entries(agent, now);
+        entries.retain(|entry| self.shows(entry));
+        entries
     }
 
     /// Returns the entries that expire, soonest first.
@@ -138,7 +151,7 @@ impl<'a> ScopedState<'a> {
         entries.filter(|entry| self.shows(entry))
     }
 
-    /// Returns an agent's ID in the form in which entries store it.
+    /// Returns an agent's ID in the form used in entries.
     #[must_use]
     pub fn id_as_stored_in_entries(&self, id: &SpiffeId) -> SpiffeId {
         self.state.id_as_stored_in_entries(id)
@@ -157,7 +170,7 @@ impl<'a> ScopedState<'a> {
         node.filter(|_| self.shows_agent(id))
     }
 
-    /// Scans `count` agents after `after`. Returns the visible ones, and a cursor if there may be more.
+    /// Scans `count` agents, starting after `after`. Returns the visible agents, and a cursor if there may be more.
     #[must_use]
     pub fn next_agents(
         &self,
@@ -193,27 +206,28 @@ impl<'a> ScopedState<'a> {
         })
     }
 
-    /// Returns the entries for a SPIFFE ID, each with the selectors that `workload_selectors` lacks.
+    /// Returns the entries for a SPIFFE ID, each with the required selectors that are missing from
+    /// `workload_selectors`.
     #[must_use]
     pub fn explain_spiffe_id(
         &self,
         id: &SpiffeId,
         workload_selectors: &Selectors,
         limit: usize,
-    ) -> Vec<NearMatch<'a>> {
+    ) -> NearMatches<'a> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
         let found = explain_spiffe_id(self.state, id, workload_selectors, passes, limit);
         self.with_agents_in_sight(found)
     }
 
-    /// Returns the entries for which `workload_selectors` lacks at most `missing_selectors_max` selectors.
+    /// Returns the entries that have at most `missing_selectors_max` selectors missing from `workload_selectors`.
     #[must_use]
     pub fn explain_selectors(
         &self,
         workload_selectors: &Selectors,
         missing_selectors_max: usize,
         limit: usize,
-    ) -> Vec<NearMatch<'a>> {
+    ) -> NearMatches<'a> {
         let passes = |entry: &RegistrationEntry| self.shows(entry);
         let found = explain_selectors(
             self.state,
@@ -231,7 +245,8 @@ impl<'a> ScopedState<'a> {
         self.is_unrestricted() || self.scopes.contains_id(id)
     }
 
-    /// Returns up to `limit` paths to a target, each without the part that leads through invisible objects.
+    /// Returns up to `limit` paths to a target, omitting the part of each path that passes through objects hidden from
+    /// the caller.
     #[must_use]
     pub fn paths_to(&self, target: Target<'a>, limit: usize) -> Vec<VisiblePath<'a>> {
         let shows_step = |step: &Step<'_>| match step.entry() {
@@ -244,7 +259,7 @@ impl<'a> ScopedState<'a> {
             Origin::JoinToken(token) => {
                 parsed(&token.alias_spiffe_id).is_some_and(|alias| self.shows_id(&alias))
             }
-            // Both are the parent of a visible entry, or the target itself.
+            // These origins are always either the parent of a visible entry or the target itself.
             Origin::TokenIssuer(_) | Origin::Unclaimed(_) => true,
             Origin::ApiKey(_) => false,
         };
@@ -260,7 +275,7 @@ impl<'a> ScopedState<'a> {
         visible.collect()
     }
 
-    /// Returns the visible privileges that the holder of an identity reaches. They may repeat.
+    /// Returns the visible privileges that the holder of an identity can obtain. The result may contain duplicates.
     pub fn privileges_of(&self, id: &'a SpiffeId) -> impl Iterator<Item = Privilege<'a>> {
         let privileges = self.state.privileges_of(Holder::Identity(id));
         privileges.filter(|privilege| match privilege {
@@ -272,9 +287,21 @@ impl<'a> ScopedState<'a> {
         })
     }
 
-    fn with_agents_in_sight(&self, mut found: Vec<NearMatch<'a>>) -> Vec<NearMatch<'a>> {
-        for near in &mut found {
-            near.agents.retain(|agent| self.shows_agent(agent));
+    fn with_agents_in_sight(&self, mut found: NearMatches<'a>) -> NearMatches<'a> {
+        if self.is_unrestricted() {
+            return found;
+        }
+        // Entries with the same parent share the same set of agents, which may be the entire fleet.
+        let mut filtered: Vec<(Arc<_>, Arc<_>)> = Vec::new();
+        for near in &mut found.matches {
+            let mut known = filtered.iter();
+            if let Some((_, visible)) = known.find(|(all, _)| Arc::ptr_eq(all, &near.agents)) {
+                near.agents = Arc::clone(visible);
+                continue;
+            }
+            let all = Arc::clone(&near.agents);
+            Arc::make_mut(&mut near.agents).retain(|agent| self.shows_agent(agent));
+            filtered.push((all, Arc::clone(&near.agents)));
         }
         found
     }
@@ -284,8 +311,8 @@ impl<'a> ScopedState<'a> {
             .can_see_entry(&entry.spiffe_id, &entry.parent_id)
     }
 
-    /// Agents belong to no scope. One is visible if its node has an alias, or serves an identity, within the caller's
-    /// scopes.
+    /// Agents do not belong to a scope. An agent is visible if its node has an alias or serves an identity within the
+    /// caller's scopes.
     fn shows_agent(&self, agent: &SpiffeId) -> bool {
         self.is_unrestricted()
             || self
@@ -294,8 +321,8 @@ impl<'a> ScopedState<'a> {
                 .any(|name| self.scopes.contains_id(name))
     }
 
-    /// Returns true if an audit event concerns a visible object. Events without such a subject are visible only to
-    /// unrestricted callers.
+    /// Returns true if an audit event concerns a visible object. Events that have no such object as their subject are
+    /// visible only to unrestricted callers.
     #[must_use]
     pub fn can_see_leaf(&self, leaf: &Leaf) -> bool {
         if self.is_unrestricted() {
@@ -324,7 +351,7 @@ impl<'a> ScopedState<'a> {
         let Some(subject) = parsed(subject) else {
             return false;
         };
-        // The event names the requesting agent, unless an operator minted the SVID.
+        // The event records the requesting agent, unless the SVID was minted by an operator.
         let agent_in_sight = issuance.agent.is_empty()
             || parsed(&issuance.agent).is_some_and(|agent| self.shows_agent(&agent));
         agent_in_sight && (subject.is_agent() || self.scopes.contains_id(&subject))

@@ -3,8 +3,8 @@
 //! The index divides the log into fixed-size segments, each with an inverted index from terms to leaves. A query reads
 //! a few postings per segment, and then only the candidate leaves.
 //!
-//! The index is derived from the leaves alone, never blocks writers, and is rebuilt if it is lost. A search either
-//! covers every leaf that the log had when it started, or fails.
+//! The index is derived solely from the leaves, never blocks writers, and is rebuilt if it is lost. A search either
+//! covers every leaf that was in the log when the search started, or fails.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::index_file::SEARCH_FILE;
 use self::index_file::{IndexFile, LastIndexedLeaf};
+pub use self::issuances::IssuanceSample;
 use self::segment::{LeafOffset, OpenSegment, SegmentSummary};
 use self::terms::{SearchTerm, query_terms};
 use super::tail::{
@@ -34,6 +35,7 @@ use super::tail::{
 };
 
 mod index_file;
+mod issuances;
 mod segment;
 mod terms;
 
@@ -49,7 +51,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum gap between two candidates that are fetched in a single read.
 const GAP_MAX: u64 = 16;
-/// Once at most one leaf in this many is a candidate, reading them is faster than intersecting another term.
+/// Stop intersecting terms once the candidate density falls to one in this many leaves, because reading the candidates
+/// is then faster.
 const SPARSE_CANDIDATE_RATIO: u32 = 1024;
 /// Maximum number of concurrent reads per query.
 const READS_MAX: usize = 4;
@@ -258,7 +261,7 @@ impl SearchIndex {
             .is_none_or(|at| at < summary.svids_valid_until_ms)
     }
 
-    /// Returns a segment's leaves within `bounds` that may have all terms.
+    /// Returns the leaves of a segment that are within `bounds` and may contain all of the terms.
     async fn candidates(
         &self,
         number: u64,
@@ -338,8 +341,8 @@ impl SearchIndex {
         Ok(found)
     }
 
-    /// Rebuilds the full segments in a range of erased leaves. Returns the first leaf whose segment is postponed
-    /// because more of it will be erased soon.
+    /// Rebuilds the full segments in a range of erased leaves. Returns the first leaf of any segment whose rebuild is
+    /// deferred because more of its leaves will be erased soon.
     ///
     /// # Errors
     /// If the disk fails.
@@ -474,7 +477,7 @@ impl IndexUpdater {
         }
     }
 
-    /// Reopens the index file after a failed write, which leaves it unusable.
+    /// Reopens the index file, which is unusable after a failed write.
     async fn reopen_failed_shelf(&self) -> Result<(), SearchError> {
         let mut shelf = {
             let mut indexed = self.index.indexed();
@@ -514,8 +517,7 @@ impl IndexUpdater {
         }
     }
 
-    /// Adopts the index file's contents, or discards them if they belong to another log or use a different segment
-    /// size.
+    /// Loads the index file's contents, or discards them if they belong to another log or use a different segment size.
     async fn check(&self, last_indexed_leaf: LastIndexedLeaf) -> Result<(), SearchError> {
         let segments = self.index.indexed().summaries.len() as u64;
         let known = segments.saturating_mul(last_indexed_leaf.leaves_per_segment.into());
@@ -550,8 +552,8 @@ impl IndexUpdater {
                 indexed.open.append_leaves(leaves);
                 None
             } else {
-                // Leave the open segment unchanged until the full one is stored. If the write fails, these leaves are
-                // appended again.
+                // Leave the open segment unchanged until the full segment has been stored. If the write fails, these
+                // leaves are appended again.
                 let mut segment = indexed.open.clone();
                 segment.append_leaves(leaves);
                 Some((indexed.shelf.clone(), indexed.summaries.len(), segment))

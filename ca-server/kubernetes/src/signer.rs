@@ -1,8 +1,9 @@
-//! The Pod Certificate signer, which handles the requests that kubelets make for their pods.
+//! The Pod Certificate signer, which handles certificate requests that kubelets submit on behalf of their pods.
 //!
-//! The entry is selected (`state::pods`) from the API server's record of the pod, and issuance is logged first, as it
-//! is for agents. `Denied` is final for a pod, so it is used only for requests that can never succeed. Any other
-//! request stays pending (`open_requests`), and an event on the pod explains why.
+//! The entry is selected (`state::pods`) based on the API server's record of the pod. As for agents, each issuance is
+//! logged before the certificate is signed. `Denied` is final for a pod, so it is used only for requests that can never
+//! succeed. Any other unsuccessful request stays pending (`open_requests`), with the reason recorded in an event on the
+//! pod.
 
 mod open_requests;
 mod request;
@@ -35,19 +36,20 @@ use super::object_stream::Watcher;
 use super::objects::{ObjectMetadata, Pod};
 use super::settings::{ClusterName, SignerName};
 
-/// Maximum number of requests handled concurrently. All pods of a node may send theirs at once.
+/// Maximum number of requests handled concurrently. Requests for all pods on a node may arrive at once.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// How often waiting pods are checked for a matching entry.
 const ENTRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The kubelet may ask before the pod's entry has been created from a custom resource. During this period, the signer looks for
-/// the entry whenever the state changes, and does not yet warn that it is missing.
+/// Grace period for a request that arrives before the pod's entry has been created from a custom resource. During this
+/// period, the signer checks for the entry on every state change, and does not yet warn that it is missing.
 const ENTRY_GRACE: Duration = Duration::from_secs(1);
-/// Minimum time between those checks. Every SVID changes the state too, and each check goes through all waiting pods.
+/// Minimum interval between entry checks during the grace period. Every SVID issuance also changes the state, and each
+/// check iterates over all waiting pods.
 const GRACE_CHECK_PAUSE: Duration = Duration::from_millis(10);
-/// How many selectors a pod may lack for an entry to be suggested as the nearest match.
+/// Maximum number of missing selectors for an entry to be suggested as a pod's nearest match.
 const MISSING_SELECTORS_MAX: usize = 3;
 
-/// The reason why a request cannot be completed, at least for now.
+/// The reason why a request cannot currently be completed.
 #[derive(Debug, Error)]
 pub enum PodCertificateError {
     /// Kubernetes deletes the request together with its pod.
@@ -58,7 +60,7 @@ pub enum PodCertificateError {
         pod: Box<ScheduledPod>,
         advice: String,
     },
-    /// The node's agent, whose SPIFFE ID is given, is banned.
+    /// The node's agent is banned. Contains the agent's SPIFFE ID.
     #[error("cannot issue certificates to pods on this node, because its agent is banned: {0}")]
     AgentBanned(String),
     /// The kubelet predates Kubernetes 1.36.
@@ -107,7 +109,7 @@ pub struct PodCertificateSigner {
 #[derive(Clone)]
 pub struct PodIssuer {
     pub issuer: Arc<SvidIssuer>,
-    /// Counts an attempt in the server's metrics, and whether it succeeded.
+    /// Records an issuance attempt and its outcome in the server's metrics.
     pub count_issued: Arc<dyn Fn(bool) + Send + Sync>,
 }
 
@@ -149,7 +151,7 @@ impl PodCertificateSigner {
                     Ok(()) => open.close(&request),
                     Err(problem) => if open.postpone(&request, &problem, Instant::now()) {
                         grace_end = Instant::now() + ENTRY_GRACE;
-                        // Otherwise an entry created during the attempt would only be noticed at the next tick.
+                        // Force a recheck, so that an entry created during the attempt is noticed before the next tick.
                         position.mark_changed();
                         events.push(self.explain(request, problem));
                     },
@@ -299,7 +301,7 @@ fn explain_entries(state: &State, pod: &ScheduledPod) -> String {
     let own = pod.selectors.iter().map(ToString::to_string);
     let own: Vec<_> = own.filter(is_telling).collect();
     let own = own.join(" and ");
-    match near.first() {
+    match near.matches.first() {
         None => {
             format!("no registration entry matches this pod; create one with the selectors {own}")
         }

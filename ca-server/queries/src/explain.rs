@@ -2,15 +2,16 @@
 //!
 //! The work per query is bounded.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_state::State;
 
-/// Maximum number of entries examined per query. Otherwise a very common selector would cause a full scan.
-const EXAMINED_ENTRIES_MAX: usize = 10_000;
+/// Maximum number of entries examined per query. Without this limit, a very common selector would cause a full scan.
+pub const EXAMINED_ENTRIES_MAX: usize = 10_000;
 
 /// An entry and the reasons why it may not match.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,11 +21,20 @@ pub struct NearMatch<'a> {
     /// The selectors that the workload lacks; empty if the entry matches.
     pub missing_selectors: Vec<Selector>,
     /// The agents that may serve the entry; empty if none can.
-    pub agents: BTreeSet<SpiffeId>,
+    pub agents: Arc<BTreeSet<SpiffeId>>,
 }
 
-/// Returns the visible entries for an identity, each with the selectors that the workload lacks and the agents that
-/// may serve it.
+/// The result of a query, closest first.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NearMatches<'a> {
+    /// At most as many as the query's limit.
+    pub matches: Vec<NearMatch<'a>>,
+    /// The query stopped at [`EXAMINED_ENTRIES_MAX`] candidates, so a match may be missing.
+    pub truncated: bool,
+}
+
+/// Returns the visible entries for an identity. Each result lists the selectors that the workload is missing and the
+/// agents that may serve the entry.
 #[must_use]
 pub fn explain_spiffe_id<'a>(
     state: &'a State,
@@ -32,14 +42,18 @@ pub fn explain_spiffe_id<'a>(
     workload_selectors: &Selectors,
     is_visible: impl Fn(&RegistrationEntry) -> bool,
     limit: usize,
-) -> Vec<NearMatch<'a>> {
-    let entries = state.entries_by_spiffe_id(id).take(EXAMINED_ENTRIES_MAX);
+) -> NearMatches<'a> {
+    let mut all = state.entries_by_spiffe_id(id);
+    let entries = all.by_ref().take(EXAMINED_ENTRIES_MAX);
     let entries = entries.filter(|entry| is_visible(entry));
-    nearest(state, entries, workload_selectors, usize::MAX, limit)
+    NearMatches {
+        matches: nearest(state, entries, workload_selectors, usize::MAX, limit),
+        truncated: all.next().is_some(),
+    }
 }
 
-/// Returns the visible entries that the workload matches except for at most `missing_selectors_max` selectors,
-/// closest first.
+/// Returns the visible entries for which the workload is missing at most `missing_selectors_max` selectors, closest
+/// match first.
 #[must_use]
 pub fn explain_selectors<'a>(
     state: &'a State,
@@ -47,20 +61,24 @@ pub fn explain_selectors<'a>(
     is_visible: impl Fn(&RegistrationEntry) -> bool,
     missing_selectors_max: usize,
     limit: usize,
-) -> Vec<NearMatch<'a>> {
+) -> NearMatches<'a> {
     let mut seen = BTreeSet::new();
-    let candidates = workload_selectors
+    let mut all = workload_selectors
         .iter()
-        .flat_map(|selector| state.entries_by_selector(selector))
+        .flat_map(|selector| state.entries_by_selector(selector));
+    let candidates = all
+        .by_ref()
         .take(EXAMINED_ENTRIES_MAX)
         .filter(|entry| is_visible(entry) && seen.insert(&entry.id));
-    nearest(
+    let matches = nearest(
         state,
         candidates,
         workload_selectors,
         missing_selectors_max,
         limit,
-    )
+    );
+    let truncated = all.next().is_some();
+    NearMatches { matches, truncated }
 }
 
 fn nearest<'a>(
@@ -76,10 +94,18 @@ fn nearest<'a>(
         .collect();
     found.sort_by_key(|(missing, entry)| (missing.len(), &entry.id));
     found.truncate(limit);
-    let near = |(missing, entry): (Vec<Selector>, &'a RegistrationEntry)| NearMatch {
-        agents: state.agents_that_may_serve(&entry.parent_id, &entry.selectors),
-        missing_selectors: missing,
-        entry,
+    // Collect each parent's agents only once, because many entries share a parent that covers the whole fleet.
+    let mut by_parent = BTreeMap::new();
+    let near = |(missing, entry): (Vec<Selector>, &'a RegistrationEntry)| {
+        let (parent, selectors) = (&entry.parent_id, &entry.selectors);
+        let agents = by_parent
+            .entry((parent, parent.is_server().then_some(selectors)))
+            .or_insert_with(|| Arc::new(state.agents_that_may_serve(parent, selectors)));
+        NearMatch {
+            agents: Arc::clone(agents),
+            missing_selectors: missing,
+            entry,
+        }
     };
     found.into_iter().map(near).collect()
 }

@@ -1,6 +1,7 @@
 //! Read-only queries of the replicated state: plans, progress reports, explanations and the updates for agents.
 //!
-//! Each is a pure function of the state and the time. `apply()` cannot call them, so changing one needs no new format.
+//! Each query is a pure function of the state and the time. `apply()` cannot call them, so changing a query does not
+//! require a new format version.
 
 pub mod access_paths;
 pub mod affected_agents;
@@ -10,3 +11,4 @@ pub mod privileged_ids;
 pub mod replacement_progress;
 pub mod request_text;
 pub mod rotation;
+pub mod search_words;

@@ -32,7 +32,7 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 #[derive(Debug, Clone)]
 pub struct ApprovalService {
     pub guard: RequestGuard,
-    /// Triggered after each approval, which may have completed a change of authorities.
+    /// Triggered after each approval, because the approval may have completed a request to change the authorities.
     pub rotation: AuthorityRotation,
 }
 
@@ -139,17 +139,15 @@ impl wire::approvals_server::Approvals for ApprovalService {
                 && can_see(&permit, state, one)
         };
         let mut slot = self.guard.acquire_query_slot(&caller).await;
+        let is_needed = |state: &State| state.action_requests().any(|one| is_wanted(state, one));
+        if !slot.run_timed(|| self.guard.consensus.read(is_needed)) {
+            return Ok(Response::new(wire::CheckRequestsResponse::default()));
+        }
+        // Work on a copy of the state, so that log entries can be applied concurrently.
+        let state = self.guard.copy_state(&mut slot).await;
         let now = self.guard.host.clock.now();
-        let obstacles = slot.run_timed(|| {
-            // Work on a copy, so that the log can be applied meanwhile.
-            let state = self.guard.consensus.read(|state| {
-                let is_needed = state.action_requests().any(|one| is_wanted(state, one));
-                is_needed.then(|| state.clone())
-            })?;
-            let requests = state.action_requests().filter(|one| is_wanted(&state, one));
-            Some(state.request_obstacles(&Vec::from_iter(requests), now))
-        });
-        let obstacles = obstacles.unwrap_or_default();
+        let requests = state.action_requests().filter(|one| is_wanted(&state, one));
+        let obstacles = slot.run_timed(|| state.request_obstacles(&Vec::from_iter(requests), now));
         Ok(Response::new(wire::CheckRequestsResponse { obstacles }))
     }
 
@@ -353,7 +351,8 @@ fn can_see(permit: &Permit, state: &State, request: &ActionRequest) -> bool {
     oversees.is_everywhere() || request.requester == permit.actor().spiffe_id
 }
 
-/// The diff can name entries and join tokens of any scope, so it needs cluster-wide read access. Approvers have that.
+/// The diff can refer to entries and join tokens in any scope, so viewing it requires cluster-wide read access, which
+/// all approvers have.
 fn visible_part(permit: &Permit, state: &State, request: &ActionRequest) -> ActionRequest {
     let mut request = request.clone();
     let oversees = permit.permitted_scopes(state, Permission::ReadClusterWide);

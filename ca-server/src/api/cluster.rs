@@ -1,11 +1,12 @@
 //! The cluster service, `mintmark.cluster.v1`.
 //!
 //! A server joins with a server token and proof of possession of its key. It receives only its own certificate and the
-//! data key wrapped to its vault. A background job in `cluster` adds it to the Raft group afterwards.
+//! data key, wrapped for its vault. A background job in `cluster` then adds it to the Raft group.
 
 mod access;
 mod agents;
 mod backup;
+mod issuances;
 mod join_tokens;
 mod lookup;
 mod replacement;
@@ -48,7 +49,7 @@ use crate::request::{RequestGuard, parse_idempotency_key};
 pub struct ClusterService {
     pub guard: RequestGuard,
     pub admission_keys: AdmissionKeys,
-    /// Generates the log key of the epoch that a confirmed restore starts.
+    /// Generates the log key for the new epoch when a restore is confirmed.
     pub log_key: AuditLogKey,
     /// Verifies pods that ask to become servers.
     pub server_pods: Option<ServerPodVerifier>,
@@ -195,7 +196,7 @@ impl wire::cluster_server::Cluster for ClusterService {
             .await?;
         let (commit_probe, frozen) = match request.metadata().contains_key(PROBE_COMMIT_HEADER) {
             true => {
-                // A server that has just frozen still counts as reachable for some seconds.
+                // A server that has just stopped responding is still considered reachable for a few seconds.
                 let reachable = self.guard.consensus.reachable_members();
                 let frozen = Box::pin(self.guard.consensus.unreachable_among(&reachable));
                 let (probe, frozen) = tokio::join!(self.commit_prober.probe(), frozen);
@@ -361,9 +362,7 @@ impl wire::cluster_server::Cluster for ClusterService {
         let now = self.guard.host.clock.now();
         let explain =
             |state: &State| responses::explain_entries(state, &permit.view(state), &question, now);
-        Ok(Response::new(
-            self.guard.read_with_query_slot(&caller, explain).await,
-        ))
+        Ok(Response::new(self.guard.scan_step(&caller, explain).await))
     }
 
     async fn check_entries(
@@ -402,6 +401,26 @@ impl wire::cluster_server::Cluster for ClusterService {
         let search = EntrySearch::from_wire(request.get_ref())?;
         let found = search.run(&self.guard, &caller, &permit).await;
         Ok(Response::new(found))
+    }
+
+    async fn find_agents(
+        &self,
+        request: Request<wire::FindAgentsRequest>,
+    ) -> Result<Response<wire::FindAgentsResponse>, Status> {
+        let (caller, permit) = self.guard.authorize(&request, Action::FindAgents).await?;
+        let found = agents::find_agents(&self.guard, &caller, &permit, request.get_ref());
+        Ok(Response::new(Box::pin(found).await?))
+    }
+
+    async fn count_issuances(
+        &self,
+        request: Request<wire::CountIssuancesRequest>,
+    ) -> Result<Response<wire::CountIssuancesResponse>, Status> {
+        let action = Action::CountIssuances;
+        let (caller, permit) = self.guard.authorize(&request, action).await?;
+        let (index, request) = (self.audit.search(), request.get_ref());
+        let counted = issuances::count_issuances(&self.guard, &caller, &permit, index, request);
+        Ok(Response::new(Box::pin(counted).await?))
     }
 
     async fn list_expiring(

@@ -65,6 +65,10 @@ impl UiPage {
         send_request(&self.host, &head).unwrap()
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     /// The session cookie.
     pub fn cookie(&self) -> &str {
         &self.cookie

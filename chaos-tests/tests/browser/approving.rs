@@ -35,7 +35,7 @@ fn restrict_algorithm(browser: &Browser, algorithm: i32) {
 }
 
 /// Signs in a member of `group`.
-fn sign_in(
+pub(super) fn sign_in(
     browser: &Browser,
     dev: &DevCluster,
     provider: &FakeIdentityProvider,
@@ -51,7 +51,7 @@ fn sign_in(
 }
 
 /// Starts a command that waits for approval, and returns it with the request ID.
-fn ask(far: &RemoteUser, arguments: &[&str]) -> (Child, String) {
+pub(super) fn ask(far: &RemoteUser, arguments: &[&str]) -> (Child, String) {
     let mut waiting = far.command(arguments);
     waiting.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut waiting = waiting.spawn().unwrap();
@@ -91,7 +91,7 @@ async fn approve_in_browser(algorithm: i32) {
     tokio::task::block_in_place(|| approve_and_withdraw(&browser, &provider, algorithm));
 }
 
-fn active_x509_authority(authorities: &Value) -> String {
+pub(super) fn active_x509_authority(authorities: &Value) -> String {
     let mut authorities = authorities.as_array().unwrap().iter();
     let x509 = authorities.find(|one| one["kind"] == "x509" && one["state"] == "active");
     x509.unwrap()["id"].as_str().unwrap().to_owned()

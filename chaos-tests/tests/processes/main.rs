@@ -6,6 +6,7 @@ mod audit_proof;
 mod brokers;
 mod cli_errors;
 mod configuration;
+mod console;
 mod daemons;
 mod dependencies;
 mod distance;

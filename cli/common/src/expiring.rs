@@ -105,14 +105,30 @@ pub async fn list_expiring(
             Err(failure) => return Err(failure),
         }
     }
-    found.items.retain(|one| one.end >= since);
+    Ok(earliest(found, limit, since))
+}
+
+/// Like [`list_expiring`], for an operator who is known to lack cluster-wide access.
+pub async fn list_expiring_in_scope(
+    channel: &Channel,
+    limit: u32,
+    consistency: Consistency,
+    now: Timestamp,
+) -> Result<ExpiringItems, Failure> {
+    let since = now.saturating_sub(RECENTLY_EXPIRED_WINDOW);
+    let found = ExpiringItems {
+        items: scoped(channel, limit, since, consistency).await?,
+        is_partial: true,
+    };
+    Ok(earliest(found, limit, since))
+}
+
+fn earliest(mut found: ExpiringItems, limit: u32, since: Timestamp) -> ExpiringItems {
+    let items = &mut found.items;
+    items.retain(|one| one.end >= since);
+    items.sort_by(|one, other| (one.end, &one.id).cmp(&(other.end, &other.id)));
+    items.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
     found
-        .items
-        .sort_by(|one, other| (one.end, &one.id).cmp(&(other.end, &other.id)));
-    found
-        .items
-        .truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-    Ok(found)
 }
 
 /// Lists the expiring items that belong to scopes.

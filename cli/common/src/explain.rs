@@ -1,4 +1,5 @@
-//! Asks a server and the local agent which identities a process receives, for `mintmark explain` and the console.
+//! Queries a server and the local agent to determine which identities a process receives. Used by `mintmark explain`
+//! and the console.
 
 mod explanation;
 
@@ -24,13 +25,13 @@ use crate::spiffe_id::{closest_id, spiffe_id_from_wire};
 pub enum ExplainSubject {
     /// A process on the agent's node.
     Process(i32),
-    /// Any process of a user on the agent's node.
+    /// Any process run by the given user on the agent's node.
     User(u32),
     /// The workloads that receive this SPIFFE ID.
     Identity(SpiffeId),
     /// A process with these selectors, on any node.
     Selectors(Vec<Selector>),
-    /// A container of a pod on the agent's node.
+    /// A container in a pod on the agent's node.
     Pod(agent::PodContainer),
 }
 
@@ -82,18 +83,19 @@ pub async fn explain(
             reason => failed(format!("the agent cannot inspect process {pid}")).with_reason(reason),
         });
     }
-    // Either source is enough: operators usually have access to a server, and workload owners to an agent.
+    // Only one of the two sources is required, since operators usually have access to a server and workload owners to
+    // an agent.
     if let (Err(agent), Err(_)) = (local, central) {
         return Err(agent);
     }
-    explanation.verdict = explanation.verdict();
+    explanation.verdict = explanation.verdict() + explanation.caveat();
     if let ExplainSubject::Identity(id) = subject {
         Box::pin(explanation.add_doubt(id, context)).await;
     }
     Ok(explanation)
 }
 
-/// Maximum number of identities to search for a similar one.
+/// Maximum number of identities to scan when looking for a similar ID.
 const IDENTITIES_MAX: i32 = 500;
 
 /// Finds the most similar registered SPIFFE ID.

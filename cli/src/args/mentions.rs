@@ -150,6 +150,7 @@ fn words(rest: &str) -> Vec<String> {
             "SELECTOR" => "unix:uid:1".to_owned(),
             "DOMAIN" | "{domain}" => "partner.test".to_owned(),
             "{url}" => "https://partner.test".to_owned(),
+            "SPIFFE_ID" => "spiffe://example.org/web".to_owned(),
             "ROLE" => "admin".to_owned(),
             "OPERATOR_ID" => "0".repeat(32),
             word => word.replace("{}", "x"),

@@ -6,7 +6,7 @@ use mintmark_cli_common::names::Names;
 use mintmark_cli_common::output::wait_until_output_closed;
 use mintmark_cli_common::resource;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_verifier::leaf::read_leaf_at;
 use mintmark_verifier::server::Client;
@@ -198,13 +198,19 @@ async fn show(index: u64, consistency: Consistency, context: &Context) -> Result
         ..wire::TailRequest::default()
     };
     let stream = consistency.send_request("read the log", range, |request| client.tail(request));
-    let message = stream.await?.message().await;
+    let not_found = || resource::not_found(&index.to_string(), "audit");
+    // The index is the only input, so a usage error means that it is past the end of the log.
+    let stream = stream.await.map_err(|failure| match failure.exit() {
+        Exit::Usage => not_found().with_reason(failure.reason()),
+        _ => failure,
+    });
+    let message = stream?.message().await;
     let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
     // The server skips events that the caller may not see.
     let message = message.filter(|message| message.first_index == index);
     match message.as_ref().and_then(|message| message.leaves.first()) {
         Some(bytes) => leaf::show_leaf(read_leaf_at(index, bytes)?, context).await,
-        None => Err(resource::not_found(&index.to_string(), "audit")),
+        None => Err(not_found()),
     }
 }
 

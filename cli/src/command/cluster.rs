@@ -110,7 +110,7 @@ Examples:
     /// Show or change the witnesses that cosign the audit log.
     #[command(after_help = "\
 A witness is a third party that confirms that the audit log is append-only, and that all readers see the same log. A
-partner can run one with `mintmark witness run`. The --policy file uses the C2SP tlog-policy format:
+partner can run one with the `witness run` command. The --policy file uses the C2SP tlog-policy format:
 
   witness partner partner.example/witness+1a2b3c4d+BA… https://witness.partner.example
   quorum partner

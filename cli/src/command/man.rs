@@ -14,16 +14,16 @@ use mintmark_runtime::disk::{MODE_PARENT_DIRECTORY, MODE_PUBLIC};
 pub struct ManArgs {
     /// Output directory. Created if it does not exist.
     #[arg(value_name = "DIR")]
-    directory: PathBuf,
+    output_dir: PathBuf,
 }
 
 pub fn run(args: &ManArgs, command: clap::Command, context: &Context) -> Result<(), Failure> {
-    context.make_directory(&args.directory, MODE_PARENT_DIRECTORY)?;
+    context.make_directory(&args.output_dir, MODE_PARENT_DIRECTORY)?;
     let pages = pages(command).map_err(|e| {
         Failure::new("MM-3002", Exit::Failure, "cannot generate a man page").with_cause(&e)
     })?;
     for (name, text) in pages {
-        context.write(&args.directory.join(name), &text, MODE_PUBLIC)?;
+        context.write(&args.output_dir.join(name), &text, MODE_PUBLIC)?;
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use mintmark_access::site_policy::{
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::approvals::{connect_approvals, send_with_approval};
 use mintmark_client::connect::send_request;
@@ -224,7 +225,7 @@ fn describe_objection(leaf: u64, event: &PolicyEvent, verdict: &PolicyVerdict) -
     Some(record! {
         "leaf": leaf => column("LEAF");
         "time": event.time => column("TIME");
-        "actor": event.actor => column("ACTOR");
+        "actor": event.actor => column("ACTOR"), names;
         "action": event.action => column("ACTION");
         "subject": event.entry.as_ref().map_or(&event.subject, |entry| &entry.spiffe_id) => column("SUBJECT");
         "deny": verdict.deny => omit_empty;
@@ -284,7 +285,7 @@ async fn try_policy(args: &TryArgs, context: &Context) -> Result<(), Failure> {
             objections.len()
         ),
     });
-    context.output.print_records(objections, "objections")
+    resource::print_list(objections, "objections", context).await
 }
 
 /// Responds to a query on standard input. Exceeding the resource limits terminates this process.

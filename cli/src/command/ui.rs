@@ -15,7 +15,7 @@ use mintmark_runtime::task::Tasks;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The console shows what expires next, who has an identity, why a process or pod has none, and who made a change. It is
+The console shows the cluster's health, CA rotation, agents, entries, identities and audit log. It is
 read-only, uses your own permissions, and runs until this command exits.
 
 The URL works only on this machine. For remote access, forward the port with `ssh -L 8500:127.0.0.1:8500 HOST`,

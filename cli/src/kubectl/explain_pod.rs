@@ -3,13 +3,13 @@
 use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::explain::{ExplainSubject, explain as explain_subject};
+use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::to_one_line;
 use mintmark_proto::mintmark::agentadmin::v1::PodContainer;
 
 use super::installation::DaemonPod;
 use super::objects::{Container, EventList, Pod, Volume};
-use super::program::Kubectl;
 use crate::command::explain;
 
 /// Annotation that names kubectl's default container.
@@ -28,7 +28,7 @@ Examples:
 pub struct ExplainPodArgs {
     /// Pod name.
     name: String,
-    /// Namespace of the pod (default: that of the kubeconfig context).
+    /// Namespace of the pod (default: the kubeconfig context's namespace).
     #[arg(short, long)]
     namespace: Option<String>,
     /// Container name (default: the pod's first container).
@@ -46,7 +46,7 @@ impl ExplainPodArgs {
         kubectl.get(&arguments).await
     }
 
-    /// Selects the named container, the annotated default, or the first.
+    /// Selects the named container, falling back to the annotated default and then to the pod's first container.
     fn container<'a>(&self, pod: &'a Pod) -> Result<&'a Container, Failure> {
         let default = pod.metadata.annotations.get(DEFAULT_CONTAINER);
         let (named, mut containers) = (self.container.as_ref(), pod.spec.containers.iter());
@@ -63,7 +63,7 @@ impl ExplainPodArgs {
     }
 }
 
-/// Queries the agent on the pod's node and a server.
+/// Queries a server and the agent on the pod's node.
 pub async fn run(
     args: &ExplainPodArgs,
     pod: &Pod,
@@ -87,7 +87,7 @@ pub async fn run(
             )),
             _ => failure,
         })?,
-        // Without an agent, the obstacle is the whole explanation.
+        // If the agent could not be queried, report only the problem found in the pod.
         (explained, Some(obstacle)) => {
             let mut explanation = explained.unwrap_or_default();
             explanation.verdict = obstacle;
@@ -97,8 +97,8 @@ pub async fn run(
     explain::print(&explanation, context)
 }
 
-/// Returns the servers' latest event for a pod that is waiting for its certificate. Returns `None` if there is none or
-/// the caller may not read events.
+/// Returns the latest event that the servers recorded for a pod awaiting its certificate. Returns `None` if there is no
+/// event or the caller lacks permission to read events.
 async fn explain_missing_certificate(pod: &Pod, kubectl: &Kubectl) -> Option<String> {
     let mut signers = pod
         .spec
@@ -173,7 +173,7 @@ fn explain_certificate_file(
     ))
 }
 
-/// Finds what prevents a container from reaching an agent, regardless of its entries.
+/// Checks for problems that prevent a container from reaching an agent, regardless of its entries.
 fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) -> Option<String> {
     let (name, namespace) = (&pod.metadata.name, &pod.metadata.namespace);
     if pod.spec.node_name.is_empty() {
@@ -181,7 +181,7 @@ fn find_obstacle(pod: &Pod, container: &Container, agent: Option<&DaemonPod>) ->
             "the pod is not scheduled on a node yet: see `kubectl -n {namespace} describe pod {name}`"
         ));
     }
-    // Such a pod needs neither an agent nor a socket.
+    // A pod that gets its certificate from the kubelet needs neither an agent nor a socket.
     if let Some(verdict) = explain_certificate_file(pod, container, agent) {
         return Some(verdict);
     }

@@ -1,9 +1,9 @@
 //! Discovers the pods created by the Helm chart.
 
+use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_client::failure::{Exit, Failure};
 
 use super::objects::{Pod, PodList};
-use super::program::Kubectl;
 
 /// Label selector for all of the chart's pods.
 const SELECTOR: &str = "app.kubernetes.io/name=mintmark,app.kubernetes.io/component";
@@ -11,7 +11,7 @@ const COMPONENT: &str = "app.kubernetes.io/component";
 /// Annotation in which the chart records the agent's CSI driver name.
 const CSI_DRIVER: &str = "csi-driver";
 
-/// A kind of daemon, which also determines its container.
+/// The type of a daemon, which also determines the container that it runs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DaemonKind {
     Server,
@@ -35,7 +35,7 @@ pub struct DaemonPod {
     pub name: String,
     pub node: String,
     pub is_ready: bool,
-    /// The CSI driver name, for an agent that provides one.
+    /// The CSI driver name, if this is an agent that provides a CSI driver.
     pub csi_driver: Option<String>,
 }
 

@@ -1,6 +1,7 @@
 //! Tunnels to the admin sockets of daemons in pods through `kubectl exec`.
 //!
-//! Every connection uses the user's own kubectl, so their Kubernetes permissions apply however they authenticate.
+//! Every connection runs the user's own kubectl, so the user's Kubernetes permissions apply regardless of the
+//! authentication method.
 
 use std::io;
 use std::path::Path;
@@ -8,21 +9,21 @@ use std::pin::Pin;
 use std::process::Stdio;
 use std::task::{Context, Poll};
 
+use mintmark_cli_common::kubectl::Kubectl;
 use mintmark_runtime::network::{Address, BoxStream, Listener, Network, SocketPermissions};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, Join, ReadBuf, join};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 
 use super::installation::DaemonPod;
-use super::program::Kubectl;
 use crate::command::relay::CONNECTED_MARKER;
 
 /// Admin socket paths in the chart's server and agent pods.
 pub const SERVER_SOCKET: &str = "/var/lib/mintmark/data/private/admin.sock";
 pub const AGENT_SOCKET: &str = "/run/mintmark/agent/admin.sock";
 
-impl Kubectl {
-    async fn connect(&self, pod: &DaemonPod, socket: &Path) -> io::Result<KubectlConnection> {
-        let mut command = self.command();
+impl KubectlNetwork {
+    async fn relay(&self, pod: &DaemonPod, socket: &Path) -> io::Result<KubectlConnection> {
+        let mut command = self.kubectl.command();
         let DaemonPod {
             namespace,
             name,
@@ -52,7 +53,7 @@ impl Kubectl {
     }
 }
 
-/// A network that reaches only the admin sockets of an installation's daemons.
+/// A network implementation that can connect only to the admin sockets of an installation's daemons.
 #[derive(Debug)]
 pub struct KubectlNetwork {
     pub kubectl: Kubectl,
@@ -77,7 +78,7 @@ impl Network for KubectlNetwork {
             false => Some(&self.server),
         };
         let pod = pod.ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(self.kubectl.connect(pod, path).await?))
+        Ok(Box::new(self.relay(pod, path).await?))
     }
 
     async fn listen_unix(

@@ -2,7 +2,7 @@
 //!
 //! The key in the URL is immediately exchanged for a cookie, so it never appears in links. Browsers send cookies to
 //! every port of a host, so the cookie is scoped to an unguessable path. To prevent DNS rebinding, requests are
-//! rejected unless their host is a loopback address or `localhost`. The servers decide what the operator may see.
+//! rejected unless their host is a loopback address or `localhost`. Authorization is enforced by the servers.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
@@ -89,7 +89,7 @@ impl UiAuthenticator {
     }
 }
 
-/// Returns true if the request's host is a loopback name, which an attacker cannot own.
+/// Returns true if the request's host is a loopback name, which an attacker cannot control.
 pub fn has_loopback_host(headers: &HeaderMap) -> bool {
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next().and_then(|host| host.to_str().ok());

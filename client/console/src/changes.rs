@@ -1,7 +1,10 @@
-//! The page that lists changes from the audit log.
+//! The audit log page, and tables of audit events on other pages.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use futures_util::future::try_join_all;
+use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
@@ -9,205 +12,234 @@ use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial, search_leaves};
+use mintmark_proto::spire::bundle::GetBundleRequest;
+use mintmark_proto::spire::bundle::bundle_client::BundleClient;
+use mintmark_state::DECISION_DENIED;
+use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
+use super::event_filter::{ACTOR_LABELS, Directory, command_arguments};
 use super::operator::OperatorConnection;
-use super::page_content::{PageContent, page_url, short_id};
+use super::page_content::{Field, PageContent, Query, event_url, page_url, short_id, subject_url};
 
 /// Number of events per page.
 const PAGE_SIZE: usize = 50;
-/// Maximum number of events that one command appends with the same timestamp. The next page may have to skip that many.
+/// Maximum number of events that one command appends with the same timestamp. Fetching the next page may require
+/// skipping up to this many events.
 const SAME_TIME_MAX: usize = 1_000;
-/// The filter and position of the page.
-#[derive(Debug, Default)]
-pub struct ChangesQuery {
-    /// A SPIFFE ID, or the ID of an entry, an operator or a certificate.
-    pub about: String,
-    pub include_issuances: bool,
-    /// The time and index of the last event on the previous page.
-    pub older_than: Option<(i64, u64)>,
+
+pub const FIELDS: &[Field] = &[
+    Field::text(
+        "about",
+        "Subject",
+        "SPIFFE ID or path, entry ID, serial number or action",
+    ),
+    Field::text("actor", "Actor", "Name or SPIFFE ID"),
+    Field::text("since", "From", "24h or 2027-01-15"),
+    Field::text("until", "Until", "1h or 2027-01-31"),
+    Field::checkbox("issued", "Include issuance"),
+];
+
+/// Operators' names by operator ID.
+pub type OperatorNames = BTreeMap<String, String>;
+
+/// Events that match a filter, newest first.
+#[derive(Debug)]
+pub struct Events {
+    pub leaves: Vec<Leaf>,
+    pub has_more: bool,
+    names: OperatorNames,
+    /// The search that found the most events.
+    search: SearchRequest,
 }
 
-impl ChangesQuery {
-    fn to_search(&self) -> SearchRequest {
-        let actions = match self.include_issuances {
-            true => Vec::new(),
-            false => CHANGE_ACTIONS.map(str::to_owned).to_vec(),
+impl Events {
+    pub async fn find(
+        connection: &OperatorConnection,
+        channel: &Channel,
+        query: &Query,
+        limit: usize,
+    ) -> Result<Self, Failure> {
+        let (trust_domain, operators) =
+            tokio::join!(fetch_trust_domain(channel), operator_names(channel));
+        let directory = Directory {
+            trust_domain: trust_domain?,
+            operators,
         };
-        let limit = match self.older_than {
-            Some(_) => PAGE_SIZE.saturating_add(SAME_TIME_MAX),
-            None => PAGE_SIZE,
+        let searches = directory.searches(query, connection.now())?;
+        let before = parse_position(query.get("before"));
+        let runs = searches.iter().map(|search| {
+            let search = page_request(search, before, limit);
+            Box::pin(run_search(connection, channel, search, before))
+        });
+        let results = try_join_all(runs).await?;
+        let best = searches.into_iter().zip(&results);
+        let best = best.min_by_key(|(_, leaves)| Reverse(leaves.len()));
+        let search = best.map(|(search, _)| search).unwrap_or_default();
+        let mut leaves = results.concat();
+        leaves.sort_by_key(|leaf| Reverse(leaf.index));
+        leaves.dedup_by_key(|leaf| leaf.index);
+        let has_more = leaves.len() > limit;
+        leaves.truncate(limit);
+        Ok(Self {
+            leaves,
+            has_more,
+            names: directory.operators,
+            search,
+        })
+    }
+
+    pub fn table(&self, heading: &'static str, empty_message: &'static str) -> Table {
+        let row = |leaf: &Leaf| {
+            let time = Timestamp::from_unix_millis(leaf.time_ms);
+            let mut action = Cell::from(leaf.action.as_str()).with_link(event_url(leaf.index));
+            if leaf.decision == DECISION_DENIED {
+                let denial = format!("denied: {}", leaf.reason);
+                action = action.with_note(denial).needs_attention_if(true);
+            }
+            vec![
+                action,
+                subject_cell(leaf, &self.names),
+                actor_cell(&leaf.actor, &self.names),
+                Cell::from(time),
+                Cell::from(leaf.index.to_string()).with_link(event_url(leaf.index)),
+            ]
         };
-        let search = SearchRequest {
-            actions,
-            // Events with the same timestamp may continue on the next page.
-            until_ms: self
-                .older_than
-                .map_or(0, |(time, _)| time.saturating_add(1)),
-            limit: u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1),
-            from_end: true,
-            ..SearchRequest::default()
-        };
-        let about = self.about.trim().to_owned();
-        match SpiffeId::parse(&about) {
-            Ok(id) if id.is_agent() => SearchRequest {
-                agent: about,
-                ..search
-            },
-            Ok(_) => SearchRequest {
-                spiffe_id: about,
-                ..search
-            },
-            Err(_) => SearchRequest {
-                entry_id: about,
-                ..search
-            },
+        Table {
+            heading,
+            columns: vec!["Action", "Subject", "Actor", "Time", "Event"],
+            rows: self.leaves.iter().map(row).collect(),
+            empty_message,
         }
     }
 }
 
-/// Lists the most recent changes, optionally for one subject.
+pub async fn fetch_trust_domain(channel: &Channel) -> Result<String, Failure> {
+    let mut client = BundleClient::new(channel.clone());
+    let bundle = client.get_bundle(GetBundleRequest::default());
+    Ok(send_request("get the trust domain", bundle)
+        .await?
+        .trust_domain)
+}
+
+/// Lists the most recent events that match the filter form.
 pub async fn list_changes(
     connection: &OperatorConnection,
     channel: &Channel,
-    query: &ChangesQuery,
+    query: &Query,
 ) -> Result<PageContent, Failure> {
-    let mut search = query.to_search();
-    let mut leaves = find(connection, channel, &search, query.older_than).await?;
-    let serial = parse_serial(&query.about);
-    if leaves.is_empty()
-        && !search.entry_id.is_empty()
-        && let Some(serial) = serial
-    {
-        search = SearchRequest {
-            entry_id: String::new(),
-            actions: Vec::new(),
-            serial,
-            ..search
-        };
-        leaves = find(connection, channel, &search, query.older_than).await?;
-    }
-    let next = leaves.get(PAGE_SIZE).is_some();
-    leaves.truncate(PAGE_SIZE);
-    let names = operator_names(channel).await;
-    let rows = leaves.iter().map(|leaf| row(leaf, &names)).collect();
-    let mut links = Vec::new();
-    let all = |with: &str, older_than: &str| {
-        let parameters = [
-            ("about", query.about.as_str()),
-            ("issued", with),
-            ("before", older_than),
-        ];
-        let given = parameters
-            .into_iter()
-            .filter(|(_, value)| !value.is_empty());
-        page_url("changes", &given.collect::<Vec<_>>())
-    };
-    let issued = if query.include_issuances { "yes" } else { "" };
-    if let Some(last) = leaves.last().filter(|_| next) {
-        let older_than = format!("{}-{}", last.time_ms, last.index);
-        links.push(("Older", all(issued, &older_than)));
-    }
-    links.push(match query.include_issuances {
-        true => ("Hide issued SVIDs", all("", "")),
-        false => ("Show issued SVIDs", all("yes", "")),
+    let events = Events::find(connection, channel, query, PAGE_SIZE).await?;
+    let last = events.leaves.last().filter(|_| events.has_more);
+    let older = last.map(|last| {
+        let before = format!("{}-{}", last.time_ms, last.index);
+        let filters = FIELDS
+            .iter()
+            .map(|field| (field.name, query.get(field.name)));
+        let mut parameters: Vec<_> = filters.filter(|(_, value)| !value.is_empty()).collect();
+        parameters.push(("before", &before));
+        ("Older events", page_url("changes", &parameters))
     });
+    let empty_message = match query.get("issued") {
+        "" => {
+            "No change visible to you matches. Enter a whole ID or path, or include issuance and other routine events."
+        }
+        _ => "No event visible to you matches. Enter a whole ID or path.",
+    };
+    let mut arguments = command_arguments(&events.search);
+    arguments.extend(["--latest".to_owned(), PAGE_SIZE.to_string()]);
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     Ok(PageContent {
-        summary: String::new(),
-        tables: vec![Table {
-            heading: "",
-            columns: vec!["What", "When", "By", "In the log"],
-            rows,
-            empty_message: "No matching audit events are visible to you.",
-        }],
-        links,
-        command: connection.command(&command(&search)),
+        tables: vec![events.table("", empty_message)],
+        links: older.into_iter().collect(),
+        command: connection.command(&arguments),
+        ..PageContent::default()
     })
 }
 
-/// Returns the matching events, newest first, with one extra if there is another page.
-async fn find(
+/// Lists the latest changes to an agent, an entry or an identity.
+pub async fn recent_events(
     connection: &OperatorConnection,
     channel: &Channel,
-    search: &SearchRequest,
-    older_than: Option<(i64, u64)>,
+    about: &str,
+    limit: usize,
+) -> Result<Table, Failure> {
+    let query = Query::from([("about", about)]);
+    let events = Events::find(connection, channel, &query, limit).await?;
+    Ok(events.table("Recent audit events", "No change is visible to you."))
+}
+
+/// Parses the time and index of the last event on the previous page.
+fn parse_position(text: &str) -> Option<(i64, u64)> {
+    let (time, index) = text.split_once('-')?;
+    time.parse().ok().zip(index.parse().ok())
+}
+
+/// Limits a search to one page plus one extra event, which indicates whether there is a next page.
+fn page_request(search: &SearchRequest, before: Option<(i64, u64)>, limit: usize) -> SearchRequest {
+    // Events with the same timestamp may continue on the next page.
+    let (until_ms, skipped) = match before {
+        Some((time, _)) => (time.saturating_add(1), SAME_TIME_MAX),
+        None => (search.until_ms, 0),
+    };
+    SearchRequest {
+        until_ms,
+        limit: limit.saturating_add(skipped).saturating_add(1) as u64,
+        from_end: true,
+        ..search.clone()
+    }
+}
+
+pub async fn run_search(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    search: SearchRequest,
+    before: Option<(i64, u64)>,
 ) -> Result<Vec<Leaf>, Failure> {
     let mut leaves = Vec::new();
     let take = |leaf: Leaf| {
-        if leaves.len() <= PAGE_SIZE && older_than.is_none_or(|(_, number)| leaf.index < number) {
+        if before.is_none_or(|(_, index)| leaf.index < index) {
             leaves.push(leaf);
         }
         Ok(())
     };
-    search_leaves(
-        audit_client(channel),
-        search.clone(),
-        connection.consistency,
-        take,
-    )
-    .await?;
+    search_leaves(audit_client(channel), search, connection.consistency, take).await?;
     Ok(leaves)
 }
 
-fn command(search: &SearchRequest) -> Vec<&str> {
-    let mut words = vec!["audit", "list"];
-    for (flag, value) in [
-        ("--spiffe-id", &search.spiffe_id),
-        ("--agent", &search.agent),
-        ("--entry", &search.entry_id),
-    ] {
-        if !value.is_empty() {
-            words.extend([flag, value.as_str()]);
+/// Looks up an operator's name by SPIFFE ID or operator ID.
+fn operator_name<'a>(id: &str, names: &'a OperatorNames) -> Option<&'a String> {
+    let operator = SpiffeId::parse(id).ok().and_then(|id| id.operator());
+    names.get(&operator.map_or_else(|| id.to_owned(), |id| id.to_string()))
+}
+
+/// Names an event's subject, and links to its page.
+pub fn subject_cell(leaf: &Leaf, names: &OperatorNames) -> Cell {
+    let identity = leaf.entry.as_ref().map(|entry| &entry.spiffe_id);
+    let subject = identity
+        .filter(|id| !id.is_empty())
+        .unwrap_or(&leaf.subject);
+    match operator_name(subject, names) {
+        Some(name) => {
+            Cell::from(name.as_str()).with_link(page_url("changes", &[("about", subject)]))
         }
+        None => Cell::from(short_id(subject)).with_link(subject_url(subject)),
     }
-    if !search.actions.is_empty() {
-        words.push("--changes");
-    }
-    words.extend(["--latest", "50"]);
-    words
 }
 
-fn row(leaf: &Leaf, names: &BTreeMap<String, String>) -> Vec<Cell> {
-    let number = leaf.index.to_string();
-    let entry = leaf
-        .entry
-        .as_ref()
-        .filter(|entry| !entry.spiffe_id.is_empty());
-    let subject = entry.map_or(&leaf.subject, |entry| &entry.spiffe_id);
-    let is_denied = leaf.decision == mintmark_state::DECISION_DENIED;
-    let mut what = format!("{} {}", leaf.action, short_id(subject));
-    if is_denied {
-        what.push_str(&format!(" was denied: {}", leaf.reason));
-    }
-    let what = Cell::from(what).needs_attention_if(is_denied);
-    let what = match SpiffeId::parse(subject) {
-        Ok(id) if !id.is_reserved() => what.with_link(page_url("identity", &[("id", id.as_str())])),
-        _ => what,
+/// Names an actor, and links to all its events.
+pub fn actor_cell(actor: &str, names: &OperatorNames) -> Cell {
+    let label = ACTOR_LABELS.into_iter().find(|(name, _)| *name == actor);
+    let name = match (label, operator_name(actor, names)) {
+        (Some((_, label)), _) => label.to_owned(),
+        (None, Some(name)) => name.clone(),
+        (None, None) => short_id(actor),
     };
-    vec![
-        what,
-        Cell::from(Timestamp::from_unix_millis(leaf.time_ms)),
-        Cell::from(describe_actor(&leaf.actor, names)),
-        Cell::from(format!("leaf {number}")).with_link(page_url("leaf", &[("number", &number)])),
-    ]
+    Cell::from(name).with_link(page_url("changes", &[("actor", actor), ("issued", "yes")]))
 }
 
-/// Describes an actor, by name if it is known.
-pub fn describe_actor(actor: &str, names: &BTreeMap<String, String>) -> String {
-    let operator = SpiffeId::parse(actor).ok().and_then(|id| id.operator());
-    let name = operator.and_then(|id| names.get(&id.to_string()));
-    match (name, actor) {
-        (Some(name), _) => name.clone(),
-        (None, "local") => "a local administrator".to_owned(),
-        (None, "nobody") => "an unauthenticated caller, such as a new node".to_owned(),
-        (None, actor) => short_id(actor),
-    }
-}
-
-/// Fetches the operators' names, or none if the caller may not see them.
-pub async fn operator_names(channel: &Channel) -> BTreeMap<String, String> {
+/// Fetches the operators' names. The result is empty if the caller lacks permission to view them.
+pub async fn operator_names(channel: &Channel) -> OperatorNames {
     let mut client = SignInClient::new(channel.clone());
     let listed = client.list_names(ListNamesRequest {}).await;
     let names = listed.map_or_else(|_| Default::default(), |listed| listed.into_inner().names);
@@ -219,39 +251,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_subject_is_a_workload_an_agent_or_an_entry() {
-        let search = |about: &str| {
-            let about = about.to_owned();
-            let query = ChangesQuery {
-                about,
-                ..ChangesQuery::default()
-            };
-            command(&query.to_search()).join(" ")
-        };
-        let web = "spiffe://example.org/web";
-        assert_eq!(
-            search(web),
-            format!("audit list --spiffe-id {web} --changes --latest 50")
-        );
-        let agent = "spiffe://example.org/spire/agent/join_token/a";
-        assert_eq!(
-            search(agent),
-            format!("audit list --agent {agent} --changes --latest 50")
-        );
-        assert_eq!(
-            search("6f1c"),
-            "audit list --entry 6f1c --changes --latest 50"
-        );
-        assert_eq!(search(""), "audit list --changes --latest 50");
-    }
-
-    #[test]
     fn the_next_page_begins_where_the_last_one_ended() {
-        let query = ChangesQuery {
-            older_than: Some((5_000, 70)),
-            ..ChangesQuery::default()
-        };
-        let search = query.to_search();
+        let search = page_request(&SearchRequest::default(), parse_position("5000-70"), 50);
         assert_eq!(search.until_ms, 5_001, "others may have the same time");
         assert!(search.from_end && search.limit > 1_000);
     }
@@ -261,11 +262,17 @@ mod tests {
         let id = "0123456789abcdef0123456789abcdef";
         let names = BTreeMap::from([(id.to_owned(), "ada".to_owned())]);
         let operator = format!("spiffe://example.org/mintmark/operator/{id}");
-        assert_eq!(describe_actor(&operator, &names), "ada");
-        assert_eq!(
-            describe_actor(&operator, &BTreeMap::new()),
-            short_id(&operator)
-        );
-        assert_eq!(describe_actor("local", &names), "a local administrator");
+        for (actor, names, shown) in [
+            (operator.as_str(), &names, "ada"),
+            (
+                operator.as_str(),
+                &BTreeMap::new(),
+                short_id(&operator).as_str(),
+            ),
+            ("local", &names, "local administrator"),
+        ] {
+            let link = page_url("changes", &[("actor", actor), ("issued", "yes")]);
+            assert_eq!(actor_cell(actor, names), Cell::from(shown).with_link(link));
+        }
     }
 }

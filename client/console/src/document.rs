@@ -1,73 +1,24 @@
 //! Renders the console's pages as HTML.
 //!
-//! Rendering is pure. Pages work without JavaScript, by keyboard and on narrow screens.
+//! Rendering has no side effects. Pages work without JavaScript, support keyboard navigation and fit narrow screens.
 
 use maud::{Markup, html};
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::Document;
+use mintmark_html::components::{facts, logo, prose};
 use mintmark_html::text::LengthLimit::{Name, Sentence};
 use mintmark_identity::clock::Timestamp;
 
+use super::cluster::is_old_server;
+use super::navigation::{render_breadcrumb, render_menu};
 use super::operator::Operator;
-use super::page_content::PageContent;
-
-/// A page of the console.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PageDefinition {
-    pub path: &'static str,
-    pub menu_label: &'static str,
-    pub title: &'static str,
-    pub search_field: Option<SearchField>,
-}
-
-/// The search field of a page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SearchField {
-    pub name: &'static str,
-    pub label: &'static str,
-}
-
-pub const EXPIRING: PageDefinition = PageDefinition {
-    path: "expiring",
-    menu_label: "Expires next",
-    title: "What expires next?",
-    search_field: None,
-};
-pub const IDENTITIES: PageDefinition = PageDefinition {
-    path: "identities",
-    menu_label: "Identities",
-    title: "Who has this identity?",
-    search_field: Some(SearchField {
-        name: "text",
-        label: "Words in a SPIFFE ID, a selector, a DNS name or a hint",
-    }),
-};
-pub const EXPLAIN_MISSING_IDENTITY: PageDefinition = PageDefinition {
-    path: "why",
-    menu_label: "Why none?",
-    title: "Why does this process or pod have no identity?",
-    search_field: Some(SearchField {
-        name: "subject",
-        label: "Process ID, pod (namespace/name), selectors or SPIFFE ID",
-    }),
-};
-pub const CHANGES: PageDefinition = PageDefinition {
-    path: "changes",
-    menu_label: "Changes",
-    title: "Who changed it?",
-    search_field: Some(SearchField {
-        name: "about",
-        label: "SPIFFE ID, ID of an entry or operator, or serial number; empty for everything",
-    }),
-};
-const QUESTIONS: [PageDefinition; 4] = [EXPIRING, IDENTITIES, EXPLAIN_MISSING_IDENTITY, CHANGES];
+use super::page_content::{Field, Input, PageContent, Query, page_url};
+use super::view::View;
 
 /// A page to render.
 pub struct Page<'a> {
-    /// `None` for the home page, which includes the questions of all pages.
-    pub definition: Option<PageDefinition>,
-    /// The search text.
-    pub text: &'a str,
+    pub view: View,
+    pub query: &'a Query,
     pub operator: &'a Operator,
     pub answer: &'a Result<PageContent, Failure>,
     pub now: Timestamp,
@@ -75,12 +26,20 @@ pub struct Page<'a> {
 
 impl Page<'_> {
     pub fn render(&self) -> String {
-        let title = self.definition.map_or("Mintmark", |page| page.title);
-        let domain = self.operator.trust_domain();
+        let layout = self.view.layout();
+        let content = self.answer.as_ref().ok();
+        let title = content.map(|content| content.title.as_str());
+        let title = Name.truncate(
+            title
+                .filter(|title| !title.is_empty())
+                .unwrap_or(layout.title),
+        );
         // The trust domain is unknown if no server responded.
-        let (title, home) = match domain.as_str() {
-            "" => (title.to_owned(), "Mintmark"),
-            domain => (format!("{title} – {domain}"), domain),
+        let domain = self.operator.trust_domain();
+        let site = if domain.is_empty() {
+            "Mintmark"
+        } else {
+            &domain
         };
         let head = html! {
             link rel="stylesheet" href="page.css";
@@ -89,29 +48,46 @@ impl Page<'_> {
         };
         let body = html! {
             a.skip href="#main" { "Skip to content" }
+            aside {
+                a.home href="./" { (logo()) }
+                @if !domain.is_empty() { p.domain { small { "Trust domain" } (domain) } }
+                (render_menu(layout.section, self.operator.is_scoped()))
+            }
             header {
-                a.home href="./" { (home) }
-                nav aria-label="Questions" {
-                    @for page in QUESTIONS {
-                        @let current = (self.definition == Some(page)).then_some("page");
-                        a href=(page.path) aria-current=[current] { (page.menu_label) }
-                    }
+                form role="search" action="search" {
+                    input type="search" id="search" name="q" value=(self.query.get("q")) aria-label="Search"
+                        placeholder="Search agents, entries and audit events" aria-keyshortcuts="/"
+                        autocapitalize="off" autocomplete="off" spellcheck="false";
                 }
                 p { (Name.truncate(&self.operator.describe())) }
             }
             main id="main" {
-                @if let Some(problems) = self.operator.server_problems() {
-                    p.trouble role="alert" { (Name.truncate(&problems)) " " code { "mintmark doctor" } }
+                div.title {
+                    @if matches!(self.view, View::Agent | View::Entry | View::Identity | View::Event) {
+                        (render_breadcrumb(layout.section))
+                    }
+                    h1 { bdi { (title) } }
+                    @if let Some(badge) = content.and_then(|content| content.badge.as_ref()) {
+                        (badge.render(self.now, Name))
+                    }
                 }
-                (self.render_questions())
+                @if let Some(problems) = self.operator.server_problems() {
+                    p.notice.bad role="alert" { (Name.truncate(&problems)) " " a href="doctor" { "See the health checks" } }
+                }
+                @if !layout.fields.is_empty() {
+                    form.filters action=(layout.section) {
+                        @for field in layout.fields { (self.render_field(field)) }
+                        button { "Apply" }
+                    }
+                }
                 @match self.answer {
                     Ok(content) => (self.render_content(content)),
-                    Err(failure) => (render_failure(failure)),
+                    Err(failure) => { (render_failure(failure)) (self.render_history_link(failure)) }
                 }
             }
         };
         let document = Document {
-            title: &title,
+            title: &format!("{title} – {site}"),
             head,
             body,
             ..Document::default()
@@ -119,41 +95,43 @@ impl Page<'_> {
         document.render()
     }
 
-    fn render_questions(&self) -> Markup {
-        html! {
-            @if let Some(page) = self.definition {
-                h1 { (page.title) }
-                (self.render_form(page, "question"))
-            } @else {
-                h1 { "What do you want to know?" }
-                div.questions {
-                    @for page in QUESTIONS.into_iter().filter(|page| page.search_field.is_some()) {
-                        section.card { h2 { (page.title) } (self.render_form(page, page.path)) }
-                    }
-                }
-                h2 { a href=(EXPIRING.path) { (EXPIRING.title) } }
-            }
-        }
+    /// Links a deleted agent or entry to its audit events, which outlive it.
+    fn render_history_link(&self, failure: &Failure) -> Markup {
+        let is_gone =
+            failure.exit() == Exit::NotFound && matches!(self.view, View::Agent | View::Entry);
+        let href = page_url("changes", &[("about", self.query.get("id"))]);
+        html! { @if is_gone { ul.links { li { a href=(href) { "Audit events for this ID" } } } } }
     }
 
-    fn render_form(&self, page: PageDefinition, id: &str) -> Markup {
+    fn render_field(&self, field: &Field) -> Markup {
+        let value = self.query.get(field.name);
         html! {
-            @if let Some(field) = page.search_field {
-                form role="search" action=(page.path) {
-                    label for=(id) { (field.label) }
-                    div {
-                        input type="search" id=(id) name=(field.name) value=(self.text)
-                            autocapitalize="off" autocomplete="off" spellcheck="false" enterkeyhint="search";
-                        button { "Find" }
+            @match field.input {
+                Input::Text { placeholder } => label {
+                    (field.label)
+                    input type="search" name=(field.name) value=(value) placeholder=(placeholder)
+                        autocapitalize="off" autocomplete="off" spellcheck="false";
+                },
+                Input::Checkbox => label.check {
+                    input type="checkbox" name=(field.name) value="yes" checked[!value.is_empty()];
+                    (field.label)
+                },
+                Input::Choice(choices) => label {
+                    (field.label)
+                    select name=(field.name) {
+                        option value="" { "any" }
+                        @for choice in choices { option selected[*choice == value] { (choice) } }
                     }
-                }
+                },
             }
         }
     }
 
     fn render_content(&self, content: &PageContent) -> Markup {
         html! {
-            @if !content.summary.is_empty() { p.sentence { (content.summary) } }
+            @if !content.summary.is_empty() { p.sentence { (prose(&content.summary)) } }
+            @if !content.facts.is_empty() { (facts(&content.facts, self.now)) }
+            (content.panels)
             @for table in &content.tables { (table.render(self.now, Sentence)) }
             @if !content.links.is_empty() {
                 ul.links { @for (label, href) in &content.links { li { a href=(href) { (label) } } } }
@@ -165,13 +143,19 @@ impl Page<'_> {
     }
 }
 
-fn render_failure(failure: &Failure) -> Markup {
+pub fn render_failure(failure: &Failure) -> Markup {
+    // An older server is not a fault.
+    let tone = if is_old_server(failure) {
+        "neutral"
+    } else {
+        "bad"
+    };
     html! {
-        div.trouble role="alert" {
-            p { strong { (Sentence.truncate(failure.message())) } }
-            @if !failure.reason().is_empty() { p { (Sentence.truncate(failure.reason())) } }
-            @if let Some(next) = failure.next_step() { p { (Sentence.truncate(next)) } }
-            p.code { (failure.code()) }
+        div class={ "notice " (tone) } role="alert" {
+            p { strong { (prose(failure.message())) } }
+            @if !failure.reason().is_empty() { p { (prose(failure.reason())) } }
+            @if let Some(next) = failure.next_step() { p { (prose(next)) } }
+            small { (failure.code()) }
         }
     }
 }
@@ -194,16 +178,14 @@ pub fn render_access_denied() -> String {
 
 #[cfg(test)]
 mod tests {
-    use mintmark_client::failure::Exit;
     use mintmark_html::table::{Cell, Table};
 
     use super::*;
-    use crate::page_content::page_url;
 
     fn render(text: &str, answer: Result<PageContent, Failure>) -> String {
         let page = Page {
-            definition: Some(IDENTITIES),
-            text,
+            view: View::Entries,
+            query: &Query::from([("text", text), ("q", text)]),
             operator: &Operator::default(),
             answer: &answer,
             now: Timestamp::from_unix_secs(0),
@@ -216,7 +198,14 @@ mod tests {
         let evil = "\"><script>alert(1)</script>'\u{202e}";
         let cell = Cell::from(evil).with_link(page_url("identity", &[("id", evil)]));
         let answer = PageContent {
-            summary: evil.to_owned(),
+            title: evil.to_owned(),
+            badge: Some(Cell::bad(evil)),
+            summary: format!("{evil} `{evil}`"),
+            facts: vec![
+                ("Code", Cell::code(evil).with_note(evil)),
+                ("List", Cell::list(vec![evil.to_owned()])),
+            ],
+            panels: html! {},
             tables: vec![Table {
                 heading: "",
                 columns: vec!["One"],
@@ -239,8 +228,10 @@ mod tests {
     #[test]
     fn the_search_field_has_a_label_and_the_menu_marks_the_current_page() {
         let html = render("web", Ok(PageContent::default()));
-        assert!(html.contains(">Mintmark</a><nav") && !html.contains("Signed in as"));
-        assert!(html.contains("<label for=\"question\">") && html.contains("id=\"question\""));
+        assert!(html.contains("Entries – Mintmark") && !html.contains("Signed in as"));
+        assert!(
+            html.contains("aria-label=\"Search\"") && html.contains("name=\"text\" value=\"web\"")
+        );
         assert!(
             html.contains("href=\"identities\" aria-current=\"page\""),
             "{html}"

@@ -1,78 +1,78 @@
-//! The pages that search identities and show their holders.
+//! The entry list, and the identity detail page, which shows an identity's entries and current holders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_cli_common::agent_presence::{fetch_agent_presence, format_node_names};
-use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_cli_common::agent_presence::fetch_agent_presence;
+use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_html::components::Tone;
 use mintmark_html::table::{Cell, Table};
 use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_proto::mintmark::cluster::v1 as wire;
-use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::explain_entries_response::Match;
-use mintmark_proto::mintmark::state::v1::Entry;
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
+use super::agents::agent_link;
+use super::changes::{OperatorNames, actor_cell, operator_names, recent_events};
+use super::cluster::cluster_client;
+use super::entry::{RECENT_EVENTS_MAX, entry_table, selector_list};
 use super::operator::OperatorConnection;
-use super::page_content::{PageContent, page_url, short_id};
+use super::page_content::{
+    Field, PageContent, Query, entry_url, event_url, page_url, short_id, subject_url,
+};
 
 /// Number of entries per page.
 const PAGE_SIZE: i32 = 50;
-/// Maximum number of SVIDs shown per identity.
-const SVIDS_MAX: u64 = 100;
-/// Maximum number of agents listed per entry.
-const AGENTS_MAX: usize = 3;
+/// Maximum number of SVIDs shown per identity. The servers apply the same limit to entries.
+const ROWS_MAX: usize = 100;
 
-/// Searches for entries that contain the words of `text`.
-pub async fn find_identities(
+pub const FIELDS: &[Field] = &[Field::text(
+    "text",
+    "Filter",
+    "Part of a SPIFFE ID, parent, selector, DNS name or hint",
+)];
+
+/// Returns a page of the entries that contain the words of `text`.
+pub async fn find_entries(
     connection: &OperatorConnection,
     channel: &Channel,
     text: &str,
+    page_size: i32,
     page_token: &str,
-) -> Result<PageContent, Failure> {
-    let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+) -> Result<wire::FindEntriesResponse, Failure> {
+    let mut client = cluster_client(channel);
     let request = wire::FindEntriesRequest {
         text: text.to_owned(),
-        page_size: PAGE_SIZE,
+        page_size,
         page_token: page_token.to_owned(),
+        ..wire::FindEntriesRequest::default()
     };
-    let found = connection
+    connection
         .consistency
         .send_request("find entries", request, |request| {
             client.find_entries(request)
         })
-        .await?;
-    let row = |entry: &Entry| {
-        let identity = page_url("identity", &[("id", &entry.spiffe_id)]);
-        vec![
-            Cell::from(short_id(&entry.spiffe_id)).with_link(identity),
-            Cell::from(selectors(entry)),
-            Cell::from(short_id(&entry.parent_id)),
-            expiry(entry),
-        ]
-    };
-    let next = match found.next_page_token.as_str() {
-        "" => Vec::new(),
-        token => vec![(
-            "Next page",
-            page_url("identities", &[("text", text), ("page", token)]),
-        )],
-    };
+        .await
+}
+
+pub async fn find_identities(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    query: &Query,
+) -> Result<PageContent, Failure> {
+    let text = query.get("text");
+    let found = find_entries(connection, channel, text, PAGE_SIZE, query.get("page")).await?;
+    let token = found.next_page_token.as_str();
+    let next = page_url("identities", &[("text", text), ("page", token)]);
+    let empty_message = "No registration entry visible to you matches all search terms.";
     Ok(PageContent {
-        summary: String::new(),
-        tables: vec![Table {
-            heading: "",
-            columns: vec!["SPIFFE ID", "Given to", "Below", "Expires"],
-            rows: found.entries.iter().map(row).collect(),
-            empty_message: "No registration entry visible to you matches all search terms.",
-        }],
-        links: next,
+        tables: vec![entry_table("", &found.entries, empty_message)],
+        links: Vec::from_iter((!token.is_empty()).then_some(("Next page", next))),
         command: match text.is_empty() {
             true => connection.command(&["entry", "list"]),
             false => {
@@ -83,68 +83,80 @@ pub async fn find_identities(
                 list + &words.collect::<String>()
             }
         },
+        ..PageContent::default()
     })
 }
 
-/// Shows an identity's entries and current holders.
+/// Shows an identity's entries, current holders and recent changes.
 pub async fn show_identity(
     connection: &OperatorConnection,
     channel: &Channel,
-    id: &str,
+    query: &Query,
 ) -> Result<PageContent, Failure> {
-    let id = SpiffeId::parse(id.trim()).map_err(|e| {
-        let what = format!("{:?} is not a SPIFFE ID", id.trim());
+    let id = query.get("id").trim();
+    let id = SpiffeId::parse(id).map_err(|e| {
+        let what = format!("{id:?} is not a SPIFFE ID");
         let next = "search for part of the ID above, then select a result";
         let failure = Failure::new("MM-3015", Exit::Usage, what);
         failure.with_cause(&e).with_next_step(next)
     })?;
     let id = id.as_str();
-    let mut client =
-        ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut client = cluster_client(channel);
     let request = wire::ExplainEntriesRequest {
         spiffe_id: id.to_owned(),
         selectors: Vec::new(),
     };
-    let (registered, held) = tokio::join!(
+    let (registered, held, events) = tokio::join!(
         send_request("find entries", client.explain_entries(request)),
-        held_svids(connection, channel, id),
+        Box::pin(held_svids(connection, channel, id)),
+        Box::pin(recent_events(connection, channel, id, RECENT_EVENTS_MAX)),
     );
     let (registered, held) = (registered?.matches, held?);
-    let nodes = NodeNames::of(&registered, &held, channel).await;
-    let now = connection.now();
-    let about = |page| page_url(page, &[("about", id)]);
+    let holders = Holders::look_up(&registered, &held, channel).await;
     Ok(PageContent {
+        title: short_id(id),
+        badge: Some(Cell::badge("identity", Tone::Neutral)),
         summary: summary(id, registered.len(), held.len()),
         tables: vec![
             Table {
                 heading: "Registration entries",
-                columns: vec!["Given to", "Below", "Machines", "Expires"],
-                rows: registered.iter().map(|one| nodes.entry_row(one)).collect(),
+                columns: vec!["Entry", "Selectors", "Parent", "Served by", "Expires"],
+                rows: registered
+                    .iter()
+                    .map(|one| holders.entry_row(one))
+                    .collect(),
                 empty_message: "No registration entry visible to you has this SPIFFE ID.",
             },
             Table {
                 heading: "Current holders",
-                columns: vec!["Machine", "Valid until", "Kind", "In the log"],
-                rows: held.iter().map(|leaf| nodes.svid_row(leaf, now)).collect(),
+                columns: vec!["Holder", "Expires", "Kind", "Event"],
+                rows: held.iter().map(|leaf| holders.svid_row(leaf)).collect(),
                 empty_message: "This identity has no valid SVID.",
             },
+            events?,
         ],
         links: vec![
-            ("Who changed it?", about("changes")),
             (
-                "Why does a process not receive it?",
-                page_url("why", &[("subject", id)]),
+                "All audit events",
+                page_url("changes", &[("about", id), ("issued", "yes")]),
             ),
+            (
+                "Entries that mention it",
+                page_url("identities", &[("text", id)]),
+            ),
+            ("Explain", page_url("why", &[("subject", id)])),
         ],
         command: connection.command(&["audit", "who-held", id]),
+        ..PageContent::default()
     })
 }
 
 fn summary(id: &str, entries: usize, svids: usize) -> String {
-    let is_capped = u64::try_from(svids).is_ok_and(|svids| svids >= SVIDS_MAX);
-    let at_least = if is_capped { "at least " } else { "" };
-    let (entries, svids) = (count(entries, "entry"), count(svids, "valid SVID"));
-    format!("{id} has {entries} and {at_least}{svids}.")
+    let [entries, svids] = [(entries, "entry"), (svids, "valid SVID")].map(|(number, noun)| {
+        let at_least = if number >= ROWS_MAX { "at least " } else { "" };
+        format!("{at_least}{}", count(number, noun))
+    });
+    format!("{id} has {entries} and {svids}.")
 }
 
 /// Returns the issuance events of currently valid SVIDs, newest first.
@@ -156,111 +168,82 @@ async fn held_svids(
     let query = SearchRequest {
         spiffe_id: id.to_owned(),
         held_at_ms: connection.now().unix_millis(),
-        limit: SVIDS_MAX,
+        limit: ROWS_MAX as u64,
         from_end: true,
         ..SearchRequest::default()
     };
     let mut held = Vec::new();
-    search_leaves(
-        audit_client(channel),
-        query,
-        connection.consistency,
-        |leaf| {
-            // Events about an agent also include the SVIDs it received for workloads.
-            if leaf.subject == id {
-                held.push(leaf);
-            }
-            Ok(())
-        },
-    )
-    .await?;
+    let take = |leaf: Leaf| {
+        // Events about an agent also include the SVIDs it received for workloads.
+        if leaf.subject == id {
+            held.push(leaf);
+        }
+        Ok(())
+    };
+    search_leaves(audit_client(channel), query, connection.consistency, take).await?;
     Ok(held)
 }
 
-/// Node display names by agent.
-struct NodeNames(BTreeMap<String, String>);
+/// The names of the agents and operators on an identity's page.
+struct Holders {
+    agents: BTreeMap<String, wire::AgentSight>,
+    operators: OperatorNames,
+}
 
-impl NodeNames {
-    async fn of(registered: &[Match], held: &[Leaf], channel: &Channel) -> Self {
-        let serving = registered
-            .iter()
-            .flat_map(|one| one.agents.iter().take(AGENTS_MAX));
-        let mut agents: Vec<String> = serving.cloned().chain(held.iter().map(holder)).collect();
-        agents.sort();
-        agents.dedup();
-        agents.retain(|agent| SpiffeId::parse(agent).is_ok());
-        agents.truncate(mintmark_proto::header::AGENTS_PER_QUERY_MAX);
-        let sights = fetch_agent_presence(channel, agents).await.into_iter();
-        let named = sights.map(|(agent, sight)| {
-            let name = match (format_node_names(&sight), sight.host.as_str()) {
-                (name, "") => name,
-                (name, host) if name.is_empty() => host.to_owned(),
-                (name, host) => format!("{name} ({host})"),
-            };
-            (agent, name)
-        });
-        Self(named.filter(|(_, name)| !name.is_empty()).collect())
+impl Holders {
+    async fn look_up(registered: &[Match], held: &[Leaf], channel: &Channel) -> Self {
+        let serving = registered.iter().filter_map(|one| one.agents.first());
+        let all: BTreeSet<&String> = serving.chain(held.iter().map(holder)).collect();
+        let (agents, others): (Vec<String>, Vec<String>) = all
+            .into_iter()
+            .cloned()
+            .partition(|id| SpiffeId::parse(id).is_ok_and(|id| id.is_agent()));
+        Self {
+            agents: fetch_agent_presence(channel, agents).await,
+            operators: match others.is_empty() {
+                true => OperatorNames::new(),
+                false => operator_names(channel).await,
+            },
+        }
     }
 
-    fn name(&self, agent: &str) -> String {
-        let known = self.0.get(agent).cloned();
-        known.unwrap_or_else(|| short_id(agent))
+    fn cell(&self, holder: &str) -> Cell {
+        let agent = self.agents.get(holder);
+        agent.map_or_else(|| actor_cell(holder, &self.operators), agent_link)
     }
 
     fn entry_row(&self, found: &Match) -> Vec<Cell> {
         let entry = found.entry.clone().unwrap_or_default();
-        let first = found.agents.iter().take(AGENTS_MAX);
-        let mut nodes: Vec<String> = first.map(|agent| self.name(agent)).collect();
-        match found.agents.len() {
-            0 => nodes.push("none: no attested node has this parent".to_owned()),
-            count if count > AGENTS_MAX => {
-                nodes.push(format!("and {} more", count.saturating_sub(AGENTS_MAX)));
-            }
-            _ => {}
-        }
-        let changes = page_url("changes", &[("about", &entry.id)]);
+        let agents = match found.agents.as_slice() {
+            [] => Cell::bad("no agent"),
+            [agent] => self.cell(agent),
+            [first, ..] => self.cell(first).with_note("and other agents"),
+        };
         vec![
-            Cell::from(selectors(&entry)).with_link(changes),
-            Cell::from(short_id(&entry.parent_id)),
-            Cell::from(nodes.join(", ")).needs_attention_if(found.agents.is_empty()),
-            expiry(&entry),
+            Cell::code(&entry.id).with_link(entry_url(&entry.id)),
+            selector_list(&entry.selectors),
+            Cell::from(short_id(&entry.parent_id)).with_link(subject_url(&entry.parent_id)),
+            agents,
+            Cell::optional_time(entry.expires_at_seconds.saturating_mul(1_000)),
         ]
     }
 
-    fn svid_row(&self, leaf: &Leaf, now: Timestamp) -> Vec<Cell> {
+    fn svid_row(&self, leaf: &Leaf) -> Vec<Cell> {
         let issuance = leaf.issuance.clone().unwrap_or_default();
-        let until = Timestamp::from_unix_millis(issuance.not_after_ms);
-        let number = leaf.index.to_string();
         vec![
-            Cell::from(self.name(&holder(leaf))),
-            Cell::from(until).needs_attention_if(until <= now),
+            self.cell(holder(leaf)),
+            Cell::from(Timestamp::from_unix_millis(issuance.not_after_ms)),
             Cell::from(issuance.kind),
-            Cell::from(format!("leaf {number}"))
-                .with_link(page_url("leaf", &[("number", &number)])),
+            Cell::from(leaf.index.to_string()).with_link(event_url(leaf.index)),
         ]
     }
 }
 
-/// Returns the agent that received the SVID for a workload, otherwise the requester.
-fn holder(leaf: &Leaf) -> String {
+/// Returns the agent if the SVID was issued for one of its workloads, and the requester otherwise.
+fn holder(leaf: &Leaf) -> &String {
     let agent = leaf.issuance.as_ref().map(|issuance| &issuance.agent);
     let agent = agent.filter(|agent| !agent.is_empty());
-    agent.unwrap_or(&leaf.actor).clone()
-}
-
-fn selectors(entry: &Entry) -> String {
-    let texts = entry.selectors.iter();
-    let texts: Vec<_> = texts
-        .map(|one| format!("{}:{}", one.kind, one.value))
-        .collect();
-    texts.join(" ")
-}
-
-fn expiry(entry: &Entry) -> Cell {
-    match entry.expires_at_seconds {
-        0 => Cell::from(""),
-        seconds => Cell::from(Timestamp::from_unix_secs(seconds)),
-    }
+    agent.unwrap_or(&leaf.actor)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The page for one audit log leaf and its inclusion proof.
+//! The page for one audit event and its inclusion proof.
 //!
 //! The proof is verified here in the same way as its recipient will verify it.
 
@@ -6,7 +6,9 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_events::document::LeafDocument;
 use mintmark_html::table::{Cell, Table};
+use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
+use mintmark_state::DECISION_DENIED;
 use mintmark_state::erased::{is_erased, stored_hash};
 use mintmark_tlog::Hash;
 use mintmark_tlog::note::NoteVerifier;
@@ -16,19 +18,33 @@ use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 use tonic::transport::Channel;
 
+use super::changes::{OperatorNames, actor_cell, operator_names, subject_cell};
 use super::operator::OperatorConnection;
-use super::page_content::{PageContent, page_url};
+use super::page_content::{
+    PageContent, Query, agent_url, entry_url, page_url, short_id, subject_url,
+};
 
-/// Shows all fields of a leaf.
+/// Shows an event's summary, its changes and all its fields.
 pub async fn show_leaf(
     connection: &OperatorConnection,
     channel: &Channel,
-    number: u64,
+    query: &Query,
 ) -> Result<PageContent, Failure> {
-    let bytes = read_leaf(connection, channel, number).await?;
-    let document = LeafDocument::from(read_leaf_at(number, &bytes)?);
+    let number = query.event_index()?;
+    let (bytes, names) = tokio::join!(
+        read_leaf(connection, channel, number),
+        operator_names(channel)
+    );
+    let bytes = bytes?;
+    let leaf = read_leaf_at(number, &bytes)?;
+    let (facts, changes) = (facts(&leaf, &names), change_table(&leaf));
+    let title = format!("Event {number}: {}", leaf.action);
+    let badge = match leaf.decision == DECISION_DENIED {
+        true => Cell::bad(&leaf.decision),
+        false => Cell::good(&leaf.decision),
+    };
     let mut rows = Vec::new();
-    if let Ok(document) = serde_json::to_value(&document) {
+    if let Ok(document) = serde_json::to_value(LeafDocument::from(leaf)) {
         add_rows("", &document, &mut rows);
     }
     let text = number.to_string();
@@ -48,19 +64,75 @@ pub async fn show_leaf(
             (summary, link.into_iter().collect())
         }
     };
+    let fields = Table {
+        heading: "All fields",
+        columns: vec!["Field", "Value"],
+        rows,
+        empty_message: "",
+    };
     Ok(PageContent {
+        title,
+        badge: Some(badge),
         summary,
-        tables: vec![Table {
-            heading: "",
-            columns: vec!["Field", "Value"],
-            rows,
-            empty_message: "",
-        }],
+        facts,
+        tables: changes.into_iter().chain([fields]).collect(),
         links,
         command: connection.command(&[
             "audit", "tail", "--from", &text, "--limit", "1", "-o", "json",
         ]),
+        ..PageContent::default()
     })
+}
+
+/// Links the event to the objects that it names.
+fn facts(leaf: &wire::Leaf, names: &OperatorNames) -> Vec<(&'static str, Cell)> {
+    let entry = leaf.entry.clone().unwrap_or_default();
+    let issuance = leaf.issuance.clone().unwrap_or_default();
+    let entry_id = match leaf.entry {
+        Some(_) => &entry.entry_id,
+        None => &issuance.entry_id,
+    };
+    let time = Timestamp::from_unix_millis(leaf.time_ms);
+    let path = |id: &str, url: fn(&str) -> String| Cell::from(short_id(id)).with_link(url(id));
+    vec![
+        ("Time", Cell::from(time).with_note(time.to_string())),
+        ("Actor", actor_cell(&leaf.actor, names)),
+        ("Subject", subject_cell(leaf, names)),
+        ("Reason", leaf.reason.as_str().into()),
+        ("Entry", Cell::code(entry_id).with_link(entry_url(entry_id))),
+        ("Parent", path(&entry.parent_id, subject_url)),
+        ("Agent", path(&issuance.agent, agent_url)),
+        ("SVID expires", Cell::optional_time(issuance.not_after_ms)),
+    ]
+}
+
+fn change_table(leaf: &wire::Leaf) -> Option<Table> {
+    let fields = leaf.change.as_ref()?.fields.iter();
+    let changed = fields.filter(|field| field.unchanged.is_empty());
+    let row = |field: &wire::FieldChange| {
+        vec![
+            Cell::from(field.field.as_str()),
+            Cell::list(field.before.clone()),
+            Cell::list(field.after.clone()),
+        ]
+    };
+    let rows: Vec<_> = changed.map(row).collect();
+    (!rows.is_empty()).then(|| Table {
+        heading: "Changes",
+        columns: vec!["Field", "Before", "After"],
+        rows,
+        empty_message: "",
+    })
+}
+
+/// Returns the event with this index, if it exists and is visible to the caller.
+pub async fn find_event(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    number: u64,
+) -> Option<wire::Leaf> {
+    let bytes = read_leaf(connection, channel, number).await.ok()?;
+    read_leaf_at(number, &bytes).ok()
 }
 
 /// Returns the proof as a file for `mintmark audit verify`.
@@ -98,7 +170,7 @@ async fn read_leaf(
         .await?;
     let first = stream.message().await;
     let first = first.map_err(|status| Failure::from_status("read the log", &status))?;
-    // A caller with a scoped role gets the next visible leaf instead.
+    // If the caller's scoped role hides this leaf, the server returns the next visible leaf instead.
     let first = first.filter(|first| first.first_index == number);
     let bytes = first.and_then(|first| first.leaves.into_iter().next());
     bytes.ok_or_else(|| missing(number))
@@ -162,6 +234,12 @@ fn add_rows(path: &str, value: &Value, rows: &mut Vec<Vec<Cell>>) {
             }
             return;
         }
+        Value::Array(values) if values.iter().any(Value::is_object) => {
+            for (position, value) in values.iter().enumerate() {
+                add_rows(&format!("{path}[{position}]"), value, rows);
+            }
+            return;
+        }
         Value::Array(values) => {
             let texts = values
                 .iter()
@@ -180,10 +258,11 @@ mod tests {
 
     #[test]
     fn a_document_becomes_names_and_values() {
-        let document = serde_json::json!({"a": 1, "b": {"c": "x", "d": ["y", "z"]}});
+        let document =
+            serde_json::json!({"a": 1, "b": {"c": "x", "d": ["y", "z"]}, "e": [{"f": 2}]});
         let mut rows = Vec::new();
         add_rows("", &document, &mut rows);
-        let expected = [["a", "1"], ["b.c", "x"], ["b.d", "y z"]];
+        let expected = [["a", "1"], ["b.c", "x"], ["b.d", "y z"], ["e[0].f", "2"]];
         let expected: Vec<Vec<Cell>> = expected
             .iter()
             .map(|row| row.map(Cell::from).to_vec())

@@ -1,7 +1,7 @@
 //! The read-only web console that `mintmark ui` serves.
 //!
-//! It queries the servers as the operator who started it, so it shows the same data as that operator's commands, and it
-//! stores nothing. Only browsers that opened one of its login URLs are served.
+//! The console queries the servers as the operator who started it, so it shows the same data as that operator's
+//! commands. It stores no data, and serves only browsers that have opened one of its login URLs.
 
 #![allow(
     missing_docs,
@@ -9,15 +9,26 @@
 )]
 
 mod access;
+mod agents;
 mod changes;
+mod cluster;
 mod document;
+mod entry;
+mod event_filter;
 mod expiring;
+mod findings;
 mod identities;
+mod issuance;
 mod leaf;
+mod navigation;
 mod operator;
+mod overview;
 mod page_content;
+mod pod;
 mod reasons;
 mod routes;
+mod search;
+mod view;
 
 pub use access::UiAuthenticator;
 pub use operator::OperatorConnection;

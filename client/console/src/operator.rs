@@ -1,31 +1,49 @@
 //! The console's connection to the cluster.
 //!
-//! It authenticates as the operator, like any other command, so the servers decide what the console shows.
+//! The connection is authenticated as the operator, as for any other command, so the servers control what data the
+//! console can show.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mintmark_cli_common::context::Context;
-use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
+use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::shell::quote;
+use mintmark_governance::role::{OperatorRole, Permission};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, Status};
+use mintmark_proto::mintmark::cluster::v1::Status;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
-use mintmark_proto::mintmark::signin::v1::{WhoAmIRequest, WhoAmIResponse};
+use mintmark_proto::mintmark::signin::v1::{ListNamesRequest, WhoAmIRequest, WhoAmIResponse};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-/// Age at which to reconnect, in order to pick up the operator's renewed SVID.
+use super::cluster::fetch_status;
+use super::findings::FindingsCache;
+
+/// Maximum channel age, after which the console reconnects to pick up the operator's renewed SVID.
 const CHANNEL_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Display names by operator ID.
+pub type OperatorNames = BTreeMap<String, String>;
+
+/// Looks up an operator's name by SPIFFE ID or operator ID.
+pub fn operator_name<'a>(id: &str, names: &'a OperatorNames) -> Option<&'a String> {
+    let operator = SpiffeId::parse(id).ok().and_then(|id| id.operator());
+    names.get(&operator.map_or_else(|| id.to_owned(), |id| id.to_string()))
+}
 
 /// A cached connection to the cluster.
 pub struct OperatorConnection {
     pub context: Context,
     pub consistency: Consistency,
+    pub(crate) findings: FindingsCache,
+    /// Updated at the start of each page request.
+    is_scoped: AtomicBool,
     last: Mutex<Option<(Instant, Channel)>>,
 }
 
@@ -34,6 +52,8 @@ impl OperatorConnection {
         Self {
             context,
             consistency,
+            findings: FindingsCache::default(),
+            is_scoped: AtomicBool::new(false),
             last: Mutex::new(None),
         }
     }
@@ -55,6 +75,25 @@ impl OperatorConnection {
     /// Drops a failed channel so that the next request reconnects.
     pub async fn reset_channel(&self) {
         *self.last.lock().await = None;
+    }
+
+    /// Returns true if the operator cannot read cluster-wide resources. Pages then skip those queries, because each
+    /// denial is an audit event.
+    pub(crate) fn is_scoped(&self) -> bool {
+        self.is_scoped.load(Ordering::Relaxed)
+    }
+
+    /// Fetches the operators' names. The result is empty if the operator may not read them.
+    pub(crate) async fn operator_names(&self, channel: &Channel) -> OperatorNames {
+        if self.is_scoped() {
+            return OperatorNames::new();
+        }
+        let mut client = SignInClient::new(channel.clone());
+        let listed = client.list_names(ListNamesRequest {}).await;
+        listed
+            .into_iter()
+            .flat_map(|listed| listed.into_inner().names)
+            .collect()
     }
 
     pub fn now(&self) -> Timestamp {
@@ -80,22 +119,37 @@ impl OperatorConnection {
 pub struct Operator {
     who: WhoAmIResponse,
     /// Present only if the operator may see servers.
-    status: Option<Status>,
+    pub status: Option<Status>,
 }
 
 impl Operator {
-    pub async fn look_up(channel: &Channel) -> Result<Self, Failure> {
+    pub async fn look_up(
+        connection: &OperatorConnection,
+        channel: &Channel,
+    ) -> Result<Self, Failure> {
         let mut sign_in = SignInClient::new(channel.clone());
-        let mut cluster =
-            ClusterClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let (who, status) = tokio::join!(
-            send_request("identify the caller", sign_in.who_am_i(WhoAmIRequest {})),
-            cluster.get_status(GetStatusRequest {}),
-        );
-        Ok(Self {
-            who: who?,
-            status: status.ok().map(tonic::Response::into_inner),
-        })
+        let who = send_request("identify the caller", sign_in.who_am_i(WhoAmIRequest {})).await?;
+        let mut operator = Self { who, status: None };
+        connection
+            .is_scoped
+            .store(operator.is_scoped(), Ordering::Relaxed);
+        if !operator.is_scoped() {
+            operator.status = fetch_status(channel).await.ok();
+        }
+        Ok(operator)
+    }
+
+    /// Returns true if the operator has roles, and none can read cluster-wide resources. An unknown role is assumed to.
+    pub fn is_scoped(&self) -> bool {
+        let is_scoped = |text: &String| {
+            let role = text
+                .split(' ')
+                .next()
+                .unwrap_or_default()
+                .parse::<OperatorRole>();
+            role.is_ok_and(|role| !role.allows(Permission::ReadClusterWide))
+        };
+        !self.who.roles.is_empty() && self.who.roles.iter().all(is_scoped)
     }
 
     /// Returns the trust domain name, or an empty string if it is unknown.
@@ -113,7 +167,10 @@ impl Operator {
             return String::new();
         }
         let who = match (self.who.name.as_str(), self.who.caller.as_str()) {
-            ("", "local") => "the local administrator",
+            // Its only role is implied.
+            ("", "local") => {
+                return "Signed in as the local administrator (admin socket)".to_owned();
+            }
             ("", caller) => caller,
             (name, _) => name,
         };
@@ -131,7 +188,7 @@ impl Operator {
         match silent.as_slice() {
             [] => None,
             [one] => Some(format!("{one} is unreachable.")),
-            several => Some(format!("{} are unreachable.", several.join(", "))),
+            several => Some(format!("Unreachable servers: {}.", several.join(", "))),
         }
     }
 }
@@ -149,8 +206,16 @@ mod tests {
                 roles: roles.collect(),
                 ..WhoAmIResponse::default()
             },
-            status: None,
+            ..Operator::default()
         }
+    }
+
+    #[test]
+    fn one_cluster_wide_or_unknown_role_lifts_the_scope() {
+        let is_scoped = |roles: &[&str]| operator("", "", roles).is_scoped();
+        assert!(is_scoped(&["tenant /shop", "developer"]));
+        assert!(!is_scoped(&["tenant /shop", "auditor"]));
+        assert!(!is_scoped(&["everything, by the private socket"]));
     }
 
     #[test]

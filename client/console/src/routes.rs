@@ -6,33 +6,25 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Query, Request, State};
+use axum::extract::{self, Path, Request, State};
 use axum::middleware::{self, Next};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_html::{BASE_STYLE, SECURITY_HEADERS};
-use serde::Deserialize;
-use tonic::transport::Channel;
 
 use super::access::{UiAuthenticator, has_loopback_host};
-use super::changes::{ChangesQuery, list_changes};
-use super::document::{
-    CHANGES, EXPIRING, EXPLAIN_MISSING_IDENTITY, IDENTITIES, Page, PageDefinition,
-    render_access_denied,
-};
-use super::expiring::{EXPIRING_PAGE_LIMIT, HOME_EXPIRING_LIMIT, show_expiring};
-use super::identities::{find_identities, show_identity};
-use super::leaf::{leaf_proof, show_leaf};
+use super::document::{Page, render_access_denied};
+use super::leaf::leaf_proof;
 use super::operator::{Operator, OperatorConnection};
-use super::page_content::PageContent;
-use super::reasons::explain_subject;
+use super::page_content::Query;
+use super::view::View;
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
-const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src data:; base-uri 'none'; \
-                      form-action 'self'; frame-ancestors 'none'";
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
+                      base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
 
 /// State shared by all requests.
 struct UiState {
@@ -102,127 +94,30 @@ fn missing_page() -> Response {
     (StatusCode::NOT_FOUND, "Page not found.\n").into_response()
 }
 
-/// The query parameters of all pages. Missing ones are empty.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct PageQuery {
-    text: String,
-    page: String,
-    id: String,
-    subject: String,
-    about: String,
-    issued: String,
-    before: String,
-    number: String,
-}
-
-impl PageQuery {
-    fn leaf_number(&self) -> Result<u64, Failure> {
-        self.number.parse().map_err(|_| {
-            let what = format!("{:?} is not a valid audit event index", self.number);
-            let next = "enter a number from the column \"In the log\", such as 12";
-            Failure::new("MM-3015", Exit::Usage, what).with_next_step(next)
-        })
-    }
-
-    /// Parses the `TIME-NUMBER` cursor from the previous page.
-    fn last_seen(&self) -> Option<(i64, u64)> {
-        let (time, number) = self.before.split_once('-')?;
-        Some((time.parse().ok()?, number.parse().ok()?))
-    }
-}
-
-async fn show_home(State(page): SharedPageState) -> Response {
-    respond(&page.connection, &View::Home).await
+async fn show_home(
+    State(page): SharedPageState,
+    extract::Query(query): extract::Query<Query>,
+) -> Response {
+    respond(&page.connection, View::Overview, &query).await
 }
 
 async fn show_page(
     State(page): SharedPageState,
     Path(name): Path<String>,
-    Query(query): Query<PageQuery>,
+    extract::Query(query): extract::Query<Query>,
 ) -> Response {
-    match View::find(&name, query) {
-        Some(view) => respond(&page.connection, &view).await,
+    match View::find(&name, &query) {
+        Some(view) => respond(&page.connection, view, &query).await,
         None => missing_page(),
     }
 }
 
-/// The requested page.
-enum View {
-    Home,
-    Expiring,
-    Identities { text: String, page: String },
-    Identity { id: String },
-    Reasons { subject: String },
-    Changes(ChangesQuery),
-    Leaf(PageQuery),
-}
-
-impl View {
-    fn find(name: &str, query: PageQuery) -> Option<Self> {
-        Some(match name {
-            "expiring" => Self::Expiring,
-            "identities" => Self::Identities {
-                text: query.text,
-                page: query.page,
-            },
-            "identity" => Self::Identity { id: query.id },
-            "why" => Self::Reasons {
-                subject: query.subject,
-            },
-            "changes" => Self::Changes(ChangesQuery {
-                older_than: query.last_seen(),
-                include_issuances: !query.issued.is_empty(),
-                about: query.about,
-            }),
-            "leaf" => Self::Leaf(query),
-            _ => return None,
-        })
-    }
-
-    fn definition(&self) -> Option<PageDefinition> {
-        match self {
-            Self::Home => None,
-            Self::Expiring => Some(EXPIRING),
-            Self::Identities { .. } | Self::Identity { .. } => Some(IDENTITIES),
-            Self::Reasons { .. } => Some(EXPLAIN_MISSING_IDENTITY),
-            Self::Changes(_) | Self::Leaf(_) => Some(CHANGES),
-        }
-    }
-
-    /// Returns the text for the search field.
-    fn text(&self) -> &str {
-        match self {
-            Self::Home | Self::Expiring | Self::Leaf(_) => "",
-            Self::Identities { text, .. } => text,
-            Self::Identity { id } => id,
-            Self::Reasons { subject } => subject,
-            Self::Changes(query) => &query.about,
-        }
-    }
-
-    async fn answer(
-        &self,
-        connection: &OperatorConnection,
-        channel: &Channel,
-    ) -> Result<PageContent, Failure> {
-        match self {
-            Self::Home => show_expiring(connection, channel, HOME_EXPIRING_LIMIT).await,
-            Self::Expiring => show_expiring(connection, channel, EXPIRING_PAGE_LIMIT).await,
-            Self::Identities { text, page } => {
-                find_identities(connection, channel, text, page).await
-            }
-            Self::Identity { id } => show_identity(connection, channel, id).await,
-            Self::Reasons { subject } => explain_subject(connection, subject).await,
-            Self::Changes(query) => list_changes(connection, channel, query).await,
-            Self::Leaf(query) => show_leaf(connection, channel, query.leaf_number()?).await,
-        }
-    }
-}
-
-async fn save_proof(State(page): SharedPageState, Query(query): Query<PageQuery>) -> Response {
+async fn save_proof(
+    State(page): SharedPageState,
+    extract::Query(query): extract::Query<Query>,
+) -> Response {
     let proof = async {
-        let number = query.leaf_number()?;
+        let number = query.event_index()?;
         let channel = page.connection.open().await?;
         let proof = leaf_proof(&page.connection, &channel, number).await?;
         Ok::<_, Failure>((number, proof))
@@ -241,12 +136,12 @@ async fn save_proof(State(page): SharedPageState, Query(query): Query<PageQuery>
 }
 
 /// Queries the cluster and renders the result or the error.
-async fn respond(connection: &OperatorConnection, view: &View) -> Response {
+async fn respond(connection: &OperatorConnection, view: View, query: &Query) -> Response {
     let both = Box::pin(async {
         let channel = connection.open().await?;
-        let answer = Box::pin(view.answer(connection, &channel));
-        let (operator, answer) = tokio::join!(Operator::look_up(&channel), answer);
-        Ok::<_, Failure>((operator?, answer))
+        let operator = Operator::look_up(connection, &channel).await?;
+        let answer = Box::pin(view.answer(connection, &channel, query, &operator)).await;
+        Ok::<_, Failure>((operator, answer))
     });
     let (operator, answer) = match both.await {
         Ok(both) => both,
@@ -260,8 +155,8 @@ async fn respond(connection: &OperatorConnection, view: &View) -> Response {
         connection.reset_channel().await;
     }
     let page = Page {
-        definition: view.definition(),
-        text: view.text(),
+        view,
+        query,
         operator: &operator,
         answer: &answer,
         now: connection.now(),

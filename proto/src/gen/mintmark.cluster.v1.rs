@@ -851,10 +851,8 @@ pub struct Namesake {
     #[prost(string, tag = "2")]
     pub agent_id: ::prost::alloc::string::String,
 }
-/// Entries for a SPIFFE ID or that a selector set (nearly) matches, with the
-/// agents that may serve them.
 /// The changes are tried in the order of these fields.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckEntriesRequest {
     /// each an encoded spire.api.types.Entry
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -864,6 +862,70 @@ pub struct CheckEntriesRequest {
     pub update: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(string, repeated, tag = "3")]
     pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "4")]
+    pub others: ::prost::alloc::vec::Vec<OtherChange>,
+}
+/// A change to something other than an entry.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OtherChange {
+    #[prost(enumeration = "other_change::Stage", tag = "1")]
+    pub stage: i32,
+    #[prost(oneof = "other_change::Change", tags = "2, 3, 4")]
+    pub change: ::core::option::Option<other_change::Change>,
+}
+/// Nested message and enum types in `OtherChange`.
+pub mod other_change {
+    /// When the change is tried, relative to the entries.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Stage {
+        First = 0,
+        AfterUpdates = 1,
+        Last = 2,
+    }
+    impl Stage {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::First => "STAGE_FIRST",
+                Self::AfterUpdates => "STAGE_AFTER_UPDATES",
+                Self::Last => "STAGE_LAST",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STAGE_FIRST" => Some(Self::First),
+                "STAGE_AFTER_UPDATES" => Some(Self::AfterUpdates),
+                "STAGE_LAST" => Some(Self::Last),
+                _ => None,
+            }
+        }
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "2")]
+        Settings(super::ChangeSettingsRequest),
+        /// encoded as in an approval request. Access to a secret may name a new entry by its SPIFFE ID
+        #[prost(bytes, tag = "3")]
+        Action(::prost::alloc::vec::Vec<u8>),
+        /// an encoded spire.api.server.bundle.v1.AppendBundleRequest
+        #[prost(bytes, tag = "4")]
+        AppendBundle(::prost::alloc::vec::Vec<u8>),
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckEntriesResponse {
@@ -878,6 +940,9 @@ pub struct CheckEntriesResponse {
     /// the caller may not change entries, so the results are those of the admin socket
     #[prost(bool, tag = "4")]
     pub is_read_only: bool,
+    /// one for each of `others`
+    #[prost(message, repeated, tag = "5")]
+    pub other_results: ::prost::alloc::vec::Vec<check_entries_response::Result>,
 }
 /// Nested message and enum types in `CheckEntriesResponse`.
 pub mod check_entries_response {
@@ -896,6 +961,8 @@ pub mod check_entries_response {
         pub agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
 }
+/// Entries for a SPIFFE ID or that a selector set (nearly) matches, with the
+/// agents that may serve them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExplainEntriesRequest {
     #[prost(string, tag = "1")]
@@ -907,6 +974,9 @@ pub struct ExplainEntriesRequest {
 pub struct ExplainEntriesResponse {
     #[prost(message, repeated, tag = "1")]
     pub matches: ::prost::alloc::vec::Vec<explain_entries_response::Match>,
+    /// too many entries were candidates, so a match may be missing
+    #[prost(bool, tag = "2")]
+    pub truncated: bool,
 }
 /// Nested message and enum types in `ExplainEntriesResponse`.
 pub mod explain_entries_response {
@@ -981,6 +1051,9 @@ pub struct FindEntriesRequest {
     pub page_size: i32,
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+    /// only the entries that this agent may serve
+    #[prost(string, tag = "4")]
+    pub agent_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FindEntriesResponse {
@@ -988,6 +1061,80 @@ pub struct FindEntriesResponse {
     pub entries: ::prost::alloc::vec::Vec<super::super::state::v1::Entry>,
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// as requested; older releases ignore that filter, and leave this empty
+    #[prost(string, tag = "3")]
+    pub agent_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindAgentsRequest {
+    /// words in the ID, node names, host, selectors, attestation type or version
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// unspecified: any
+    #[prost(enumeration = "AgentState", tag = "2")]
+    pub state: i32,
+    /// 0: the maximum
+    #[prost(int32, tag = "3")]
+    pub page_size: i32,
+    #[prost(string, tag = "4")]
+    pub page_token: ::prost::alloc::string::String,
+    /// only this agent
+    #[prost(string, tag = "5")]
+    pub agent_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundAgent {
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<super::super::state::v1::AttestedNode>,
+    #[prost(message, optional, tag = "2")]
+    pub sight: ::core::option::Option<AgentSight>,
+    #[prost(enumeration = "AgentState", tag = "3")]
+    pub state: i32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentCounts {
+    #[prost(uint64, tag = "1")]
+    pub connected: u64,
+    #[prost(uint64, tag = "2")]
+    pub missing: u64,
+    #[prost(uint64, tag = "3")]
+    pub polling: u64,
+    #[prost(uint64, tag = "4")]
+    pub expired: u64,
+    #[prost(uint64, tag = "5")]
+    pub banned: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindAgentsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub agents: ::prost::alloc::vec::Vec<FoundAgent>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// of all visible agents that match the text, in any state and on any page
+    #[prost(message, optional, tag = "3")]
+    pub counts: ::core::option::Option<AgentCounts>,
+    /// missing agents may be connected to these
+    #[prost(string, repeated, tag = "4")]
+    pub silent_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountIssuancesRequest {
+    #[prost(int64, tag = "1")]
+    pub since_ms: i64,
+    #[prost(uint64, tag = "2")]
+    pub bucket_seconds: u64,
+    /// at most 100, which together span at most 31 days
+    #[prost(uint32, tag = "3")]
+    pub buckets: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountIssuancesResponse {
+    /// oldest first
+    #[prost(uint64, repeated, tag = "1")]
+    pub counts: ::prost::alloc::vec::Vec<u64>,
+    /// extrapolated from a sample, because the caller sees only part of a large log
+    #[prost(bool, tag = "2")]
+    pub estimated: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListExpiringRequest {
@@ -1046,6 +1193,46 @@ impl Remedy {
             "REMEDY_UNSPECIFIED" => Some(Self::Unspecified),
             "REMEDY_NARROWED" => Some(Self::Narrowed),
             "REMEDY_WITHDRAWN" => Some(Self::Withdrawn),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AgentState {
+    Unspecified = 0,
+    Connected = 1,
+    /// its SVID is valid, but it has no stream to a server that responded
+    Missing = 2,
+    /// its SVID is valid, and it never keeps a stream, like SPIRE's agent
+    Polling = 3,
+    Expired = 4,
+    Banned = 5,
+}
+impl AgentState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AGENT_STATE_UNSPECIFIED",
+            Self::Connected => "AGENT_STATE_CONNECTED",
+            Self::Missing => "AGENT_STATE_MISSING",
+            Self::Polling => "AGENT_STATE_POLLING",
+            Self::Expired => "AGENT_STATE_EXPIRED",
+            Self::Banned => "AGENT_STATE_BANNED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AGENT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "AGENT_STATE_CONNECTED" => Some(Self::Connected),
+            "AGENT_STATE_MISSING" => Some(Self::Missing),
+            "AGENT_STATE_POLLING" => Some(Self::Polling),
+            "AGENT_STATE_EXPIRED" => Some(Self::Expired),
+            "AGENT_STATE_BANNED" => Some(Self::Banned),
             _ => None,
         }
     }
@@ -1567,6 +1754,58 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindEntries"));
             self.inner.unary(req, path, codec).await
         }
+        /// Agents that contain all the given words, ordered by SPIFFE ID, with their connection state.
+        pub async fn find_agents(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindAgentsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindAgentsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/FindAgents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindAgents"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The number of SVIDs issued in each of a series of consecutive intervals.
+        pub async fn count_issuances(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CountIssuancesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CountIssuancesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mintmark.cluster.v1.Cluster/CountIssuances",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mintmark.cluster.v1.Cluster", "CountIssuances"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Which entries and join tokens end next, and the SVIDs of agents that have not renewed them in time.
         pub async fn list_expiring(
             &mut self,
@@ -1929,6 +2168,23 @@ pub mod cluster_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::FindEntriesResponse>, tonic::Status>,
         > + Send;
+        /// Agents that contain all the given words, ordered by SPIFFE ID, with their connection state.
+        fn find_agents(
+            &self,
+            request: tonic::Request<super::FindAgentsRequest>,
+        ) -> impl Future<
+            Output = Result<tonic::Response<super::FindAgentsResponse>, tonic::Status>,
+        > + Send;
+        /// The number of SVIDs issued in each of a series of consecutive intervals.
+        fn count_issuances(
+            &self,
+            request: tonic::Request<super::CountIssuancesRequest>,
+        ) -> impl Future<
+            Output = Result<
+                tonic::Response<super::CountIssuancesResponse>,
+                tonic::Status,
+            >,
+        > + Send;
         /// Which entries and join tokens end next, and the SVIDs of agents that have not renewed them in time.
         fn list_expiring(
             &self,
@@ -2144,6 +2400,20 @@ pub mod cluster_server {
                         &self.0,
                         request,
                         |service, request| Box::pin(T::find_entries(service, request)),
+                    )
+                }
+                "/mintmark.cluster.v1.Cluster/FindAgents" => {
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::find_agents(service, request)),
+                    )
+                }
+                "/mintmark.cluster.v1.Cluster/CountIssuances" => {
+                    crate::unary::serve(
+                        &self.0,
+                        request,
+                        |service, request| Box::pin(T::count_issuances(service, request)),
                     )
                 }
                 "/mintmark.cluster.v1.Cluster/ListExpiring" => {

@@ -46,11 +46,11 @@ pub async fn create_alias(admin: &Admin) -> Result<()> {
     admin.create_entries(&alias).await.map(drop)
 }
 
-pub async fn create(admin: &Admin, numbers: Range<usize>) -> Result<()> {
+pub async fn create(admin: &Admin, numbers: Range<usize>) -> Result<Vec<String>> {
     let shared = |number| {
         let id = format!("spiffe://{TRUST_DOMAIN}/shared/{number}");
         entry(&id, ALL_NODES, &format!("k8s:sa:shared-{number}"))
     };
     let entries: Vec<_> = numbers.map(shared).collect();
-    admin.create_entries(&entries).await.map(drop)
+    admin.create_entries(&entries).await
 }

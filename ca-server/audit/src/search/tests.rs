@@ -142,6 +142,85 @@ async fn the_index_finds_what_a_reader_of_all_leaves_finds() {
 }
 
 #[tokio::test]
+async fn issuances_are_counted_per_interval_without_denials() {
+    for seed in 0..10 {
+        let entropy = SeededEntropy::new(seed);
+        let (disk, log) = (SimDisk::new(seed), FakeLog::new(0));
+        let leaves: Vec<Leaf> = (0..100).map(|at| random_leaf(&entropy, at)).collect();
+        for leaf in &leaves {
+            log.append_leaf(leaf);
+        }
+        let (index, mut updater) = open(&disk, &log, WIDTH).await;
+        updater.catch_up().await.unwrap();
+        let times = [0, 900, 1_005, 1_010, 1_200, 1_320, 2_000, 3_000];
+        let count = |pair: &[i64]| {
+            let within = |leaf: &&Leaf| (pair[0]..pair[1]).contains(&leaf.time_ms);
+            let issued = |leaf: &&Leaf| leaf.issuance.is_some() && leaf.decision != DENIED_TEXT;
+            leaves.iter().filter(within).filter(issued).count() as u64
+        };
+        let wanted: Vec<u64> = times.windows(2).map(count).collect();
+        assert_eq!(index.count_issuances(&times).await.unwrap(), wanted);
+        let samples = index.sample_issuances(&times).await.unwrap();
+        let sampled: Vec<u64> = samples.iter().map(|one| one.estimate(|_| true)).collect();
+        assert_eq!(sampled, wanted, "a small log is read completely");
+    }
+}
+
+#[tokio::test]
+async fn counting_issuances_reads_a_bounded_number_of_events() {
+    let (disk, log) = (SimDisk::new(1), FakeLog::new(0));
+    for index in 0..12_000 {
+        log.append_leaf(&Leaf {
+            version: 1,
+            index,
+            time_ms: index.cast_signed(),
+            action: "x509.issue".to_owned(),
+            subject: (index % 2).to_string(),
+            ..Leaf::default()
+        });
+    }
+    let (index, mut updater) = open(&disk, &log, LEAVES_PER_SEGMENT).await;
+    updater.catch_up().await.unwrap();
+    log.take_read_count();
+    let times = [0, 6_000, 12_000];
+    assert_eq!(index.count_issuances(&times).await.unwrap(), [6_000; 2]);
+    assert!(log.take_read_count() < 50);
+    for sample in index.sample_issuances(&times).await.unwrap() {
+        let estimate = sample.estimate(|leaf| leaf.subject == "1");
+        assert!(
+            !sample.is_complete() && estimate.abs_diff(3_000) < 100,
+            "{estimate}"
+        );
+    }
+    assert!(log.take_read_count() < 2_200);
+}
+
+#[tokio::test]
+async fn other_events_do_not_turn_a_count_into_an_estimate() {
+    let (disk, log) = (SimDisk::new(1), FakeLog::new(0));
+    for index in 0..12_000 {
+        let action = if index < 5 {
+            "x509.issue"
+        } else {
+            "entry.create"
+        };
+        log.append_leaf(&Leaf {
+            version: 1,
+            index,
+            time_ms: 1,
+            action: action.to_owned(),
+            ..Leaf::default()
+        });
+    }
+    let (index, mut updater) = open(&disk, &log, LEAVES_PER_SEGMENT).await;
+    updater.catch_up().await.unwrap();
+    log.take_read_count();
+    let samples = index.sample_issuances(&[1, 2]).await.unwrap();
+    assert!(samples[0].is_complete() && log.take_read_count() < 50);
+    assert_eq!(samples[0].estimate(|_| true), 5);
+}
+
+#[tokio::test]
 async fn a_start_reads_only_what_is_in_no_full_segment() {
     let (disk, log) = (SimDisk::new(1), FakeLog::new(1_001));
     for (start, leaves) in [("the first", 1_001), ("the next", 2)] {

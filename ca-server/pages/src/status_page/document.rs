@@ -1,38 +1,40 @@
 //! Renders the status page, without I/O.
 
 use maud::{Markup, html};
-use mintmark_html::relative_time::{format_duration, format_relative_time};
+use mintmark_html::components::{Tile, logo, panel, tiles};
+use mintmark_html::rotation::rotation_timeline;
+use mintmark_html::servers::{health_tile, server_table};
 use mintmark_html::table::{Cell, Table};
-use mintmark_html::text::LengthLimit;
+use mintmark_html::text::{LengthLimit, format_number};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::rotation::{activation_allowed_at, successor_preparation_time};
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_proto::mintmark::cluster::v1::Member;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
-use mintmark_state::{DECISION_DENIED, authority_kind_name, authority_validity};
+use mintmark_state::DECISION_DENIED;
 
 use super::facts::{ExpiringEntry, PageData};
 use super::recent::AgentRow;
 
-/// A problem that needs an operator, and the command to run next.
+/// A problem that requires operator attention, and the command to run next.
 type Alert = (String, &'static str);
 
 pub fn render_body(data: &PageData) -> Markup {
     let alerts = alerts(data);
     html! {
         p id="lost" role="alert" hidden { "This server is unreachable. The data below is stale." }
+        header { (logo()) span { "Server status" } }
         main {
-            header {
+            div.title {
                 h1 { (data.status.trust_domain) }
                 p { "Reported by " (name_of(data, data.status.node_id)) " at " time { (data.now.floor_to_second()) } }
             }
             @if alerts.is_empty() {
-                p class="all-well good" { "All servers are reachable, and this server is ready." }
-            } @else {
-                ul.alerts { @for (problem, command) in &alerts { li { (problem) " " code { (command) } } } }
+                p.notice.good { "All servers are reachable, and this server is ready." }
             }
-            dl { @for (label, value) in summary(data) { div.card { dt { (label) } dd { (value) } } } }
+            @for (problem, command) in &alerts { p.notice.bad { (problem) " " code { (command) } } }
+            (tiles(&summary(data)))
+            (server_table(&data.status).render(data.now, LengthLimit::Name))
+            (panel("CA rotation", html! {}, rotation_timeline(&data.authorities, data.now)))
             @for table in tables(data) { (table.render(data.now, LengthLimit::Name)) }
+            p.hint { "To search and explore the whole cluster, run " code { "mintmark ui" } "." }
         }
     }
 }
@@ -79,48 +81,41 @@ fn name_of(data: &PageData, node_id: u64) -> String {
     )
 }
 
-fn summary(data: &PageData) -> [(&'static str, String); 6] {
+fn summary(data: &PageData) -> [Tile; 5] {
     let (agents, connected) = data.total_and_connected_agents;
     let issued = data.recent.svids_issued_last_minute;
-    let issued = issued.map_or_else(|| "unknown".to_owned(), |count| count.to_string());
+    let issued = issued.map_or_else(|| "unknown".to_owned(), format_number);
     [
-        ("Leader", name_of(data, data.status.leader)),
-        ("SVIDs issued in the last minute", issued),
-        ("Agents", agents.to_string()),
-        ("Agents connected to this server", connected.to_string()),
-        ("Registration entries", data.entry_count.to_string()),
-        ("Audit leaves", data.status.audit_size.to_string()),
+        health_tile(&data.status),
+        Tile::new("SVIDs issued", issued, "in the last minute"),
+        Tile::new(
+            "Agents",
+            format_number(agents as u64),
+            format!("{connected} connected to this server"),
+        ),
+        Tile::new(
+            "Registration entries",
+            format_number(data.entry_count as u64),
+            "",
+        ),
+        Tile::new("Audit events", format_number(data.status.audit_size), ""),
     ]
 }
 
-fn tables(data: &PageData) -> [Table; 5] {
-    let (now, leader) = (data.now, data.status.leader);
-    let domain = data.status.trust_domain.as_str();
-    let (members, authorities) = (data.status.members.iter(), data.authorities.iter());
+fn tables(data: &PageData) -> [Table; 3] {
+    let (now, domain) = (data.now, data.status.trust_domain.as_str());
     let (entries, agents) = (data.expiring_entries.iter(), data.recent.agents.iter());
     let events = data.recent.leaves.iter();
     [
         Table {
-            heading: "Servers",
-            columns: vec!["Name", "State", "Role", "Address"],
-            rows: members.map(|it| server_row(it, leader)).collect(),
-            empty_message: "",
-        },
-        Table {
-            heading: "Authorities",
-            columns: vec!["Authority", "State", "Age", "Next rotation"],
-            rows: authorities.map(|it| authority_row(it, now)).collect(),
-            empty_message: "No authority is active yet.",
-        },
-        Table {
             heading: "Entries that expire next",
-            columns: vec!["SPIFFE ID", "Ends", "Hint", "DNS names"],
+            columns: vec!["SPIFFE ID", "Expires", "Hint", "DNS names"],
             rows: entries.map(|it| entry_row(it, domain)).collect(),
             empty_message: "No entry has an expiry.",
         },
         Table {
             heading: "Agents whose SVIDs expire next",
-            columns: vec!["Agent", "SVID ends", "State", "Version"],
+            columns: vec!["Agent", "SVID expires", "State", "Version"],
             rows: agents.map(|it| agent_row(it, domain, now)).collect(),
             empty_message: "No agent has attested yet.",
         },
@@ -131,47 +126,6 @@ fn tables(data: &PageData) -> [Table; 5] {
             empty_message: "The audit log is currently unavailable.",
         },
     ]
-}
-
-fn server_row(member: &Member, leader: u64) -> Vec<Cell> {
-    let state = match (member.silent, member.leaving) {
-        (true, _) => Cell::bad("unreachable"),
-        (false, true) => "leaving".into(),
-        (false, false) => Cell::good("reachable"),
-    };
-    let role = match (member.node_id == leader, member.voter) {
-        (true, _) => "leader",
-        (false, true) => "voter",
-        (false, false) if member.non_voter => "non-voter",
-        (false, false) => "learner",
-    };
-    let (name, address) = (member.name.as_str(), member.api_address.as_str());
-    vec![name.into(), state, role.into(), address.into()]
-}
-
-fn authority_row(authority: &Authority, now: Timestamp) -> Vec<Cell> {
-    let validity = authority_validity(authority);
-    let state = match authority.state() {
-        _ if authority.tainted => Cell::bad("tainted"),
-        AuthorityState::Active if validity.not_after <= now => Cell::bad("expired"),
-        AuthorityState::Active => Cell::good("active"),
-        AuthorityState::Old => "old".into(),
-        _ => "prepared".into(),
-    };
-    let preparation = successor_preparation_time(validity);
-    let activation = activation_allowed_at(validity);
-    let next = match authority.state() {
-        AuthorityState::Active if now < preparation => {
-            format!("preparation {}", format_relative_time(preparation, now))
-        }
-        AuthorityState::Active if now < activation => format_relative_time(activation, now),
-        AuthorityState::Active => "due".to_owned(),
-        _ => String::new(),
-    };
-    let kind = authority_kind_name(authority.kind());
-    let name = format!("{kind} {:.16}", authority.id);
-    let age = format_duration(now.since(Timestamp::from_unix_millis(authority.prepared_at_ms)));
-    vec![name.into(), state, age.into(), next.into()]
 }
 
 fn entry_row(entry: &ExpiringEntry, domain: &str) -> Vec<Cell> {

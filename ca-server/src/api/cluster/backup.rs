@@ -88,7 +88,8 @@ pub async fn preview_restore(
 ) -> Result<wire::ConfirmRestoreResponse, ApiError> {
     check_denial_count(&request)?;
     let denials: Vec<_> = request.denials.into_iter().map(LostDenial::from).collect();
-    let state = guard.read_with_query_slot(caller, State::clone).await;
+    let mut slot = guard.acquire_query_slot(caller).await;
+    let state = guard.copy_state(&mut slot).await;
     let replay = Replay::in_current_format(state, &denials, guard.host.clock.now());
     Ok(wire::ConfirmRestoreResponse {
         epoch: replay.state.epoch().saturating_add(1),
@@ -136,7 +137,7 @@ pub async fn confirm_restore(
     })
 }
 
-/// Requires remote callers to have the whole list of denials approved.
+/// Requires approval of the entire list of denials if the caller is remote.
 async fn allow_confirmation(
     guard: &RequestGuard,
     proposer: Proposer,
@@ -160,8 +161,8 @@ async fn allow_confirmation(
     guard.authorize_once(proposer, asked_for).await
 }
 
-/// Replays the denials that the restore lost. Returns the number applied, and those that an operator must replay
-/// manually.
+/// Replays the denials that were lost in the restore. Returns the number applied and the denials that an operator must
+/// replay manually.
 async fn repeat(
     guard: &RequestGuard,
     proposer: &Proposer,
@@ -204,8 +205,8 @@ async fn repeat(
     for body in denied.entry_deletion_commands() {
         propose_denial(guard, proposer, body).await?;
     }
-    // A batch can be rejected as a whole or per entry, and an entry that the actor cannot see is rejected as if it did
-    // not exist. Only the state shows which deletions are still needed.
+    // A batch can be rejected as a whole or per entry, and an entry that is not visible to the actor is rejected as
+    // nonexistent. The state must therefore be checked to determine which deletions are still needed.
     for one in deletions {
         if guard.consensus.read(|state| has_entry(state, &one.subject)) {
             by_hand.push(one.clone());

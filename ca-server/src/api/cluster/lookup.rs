@@ -3,14 +3,13 @@
 //! Responses contain only objects that are visible to the caller. The state is scanned in short
 //! steps, so that a search over many entries does not block other work.
 
-use std::fmt::Write as _;
-
 use mintmark_access::{Caller, Permit, ScopedState};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::state::v1::{AttestedNode, Entry};
+use mintmark_queries::search_words::{SearchWords, TEXT_MAX, WORDS_MAX};
 use mintmark_state::{State, join_token_leaf_subject};
 use prost::Message as _;
 
@@ -19,14 +18,11 @@ use crate::request::RequestGuard;
 use crate::request::error::ApiError;
 
 /// Number of entries or agents scanned per step.
-const RECORDS_PER_SCAN_STEP: usize = 2_000;
-/// Maximum size of a search text, in bytes and in words.
-const TEXT_MAX: usize = 4_096;
-const WORDS_MAX: usize = 16;
+pub(super) const RECORDS_PER_SCAN_STEP: usize = 4_000;
 /// A page is full once it exceeds this size. A single entry can be as large as a megabyte.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// An agent renews its SVID after 40 to 48 % of its lifetime. One that has not renewed after two thirds is offline or
-/// unable to renew.
+/// Agents renew their SVIDs after 40 to 48% of the lifetime. An agent that has not renewed after two thirds of the
+/// lifetime is offline or unable to renew.
 const RENEWAL_OVERDUE_FRACTION: (i64, i64) = (2, 3);
 /// Maximum number of expiring items of each kind.
 const EXPIRING_MAX: usize = 1_000;
@@ -34,11 +30,23 @@ const EXPIRING_MAX: usize = 1_000;
 /// A pagination cursor: the last entry returned.
 type Position = (SpiffeId, EntryId);
 
+pub(super) fn parse_words(text: &str) -> Result<SearchWords, ApiError> {
+    SearchWords::parse(text).ok_or_else(|| {
+        let limits = format!("has more than {WORDS_MAX} words or {TEXT_MAX} bytes");
+        ApiError::invalid("text", limits)
+    })
+}
+
+pub(super) fn parse_agent_filter(id: &str) -> Result<Option<SpiffeId>, ApiError> {
+    let parsed = (!id.is_empty()).then(|| SpiffeId::parse(id)).transpose();
+    parsed.map_err(|error| ApiError::invalid("agent_id", error))
+}
+
 /// A parsed search request.
 #[derive(Debug)]
 pub(super) struct EntrySearch {
-    /// The search terms, lowercased.
-    words: Vec<String>,
+    words: SearchWords,
+    agent: Option<SpiffeId>,
     page_size: usize,
     after: Option<Position>,
 }
@@ -49,17 +57,6 @@ impl EntrySearch {
     /// # Errors
     /// If the text is too long, or the page token is invalid.
     pub(super) fn from_wire(request: &wire::FindEntriesRequest) -> Result<Self, ApiError> {
-        let words: Vec<String> = request
-            .text
-            .split_whitespace()
-            .map(str::to_lowercase)
-            .collect();
-        if request.text.len() > TEXT_MAX || words.len() > WORDS_MAX {
-            return Err(ApiError::invalid(
-                "text",
-                format!("has more than {WORDS_MAX} words or {TEXT_MAX} bytes"),
-            ));
-        }
         let page = PageRequest::from_wire(request.page_size, &request.page_token)?;
         let after =
             match page.after.as_str() {
@@ -69,7 +66,8 @@ impl EntrySearch {
                 })?),
             };
         Ok(Self {
-            words,
+            words: parse_words(&request.text)?,
+            agent: parse_agent_filter(&request.agent_id)?,
             page_size: page.size,
             after,
         })
@@ -77,13 +75,28 @@ impl EntrySearch {
 
     /// Returns the next page of entries that contain all search terms.
     pub(super) async fn run(
-        self,
+        mut self,
         guard: &RequestGuard,
         caller: &Caller,
         permit: &Permit,
     ) -> wire::FindEntriesResponse {
         let mut page = EntryPage::default();
         let mut after = self.after.clone();
+        if let Some(agent) = self.agent.take() {
+            let now = guard.host.clock.now();
+            let step = |state: &State| {
+                let mut entries = permit.view(state).entries_of_agent(&agent, now);
+                let after = after.as_ref().map(|(spiffe_id, id)| (spiffe_id, id));
+                entries.retain(|entry| Some((&entry.spiffe_id, &entry.id)) > after);
+                entries.sort_unstable_by_key(|entry| (&entry.spiffe_id, &entry.id));
+                self.fill(&mut page, &entries);
+            };
+            guard.scan_step(caller, step).await;
+            return wire::FindEntriesResponse {
+                agent_id: agent.to_string(),
+                ..page.into_response()
+            };
+        }
         loop {
             let step = |state: &State| {
                 let view = permit.view(state);
@@ -92,7 +105,7 @@ impl EntrySearch {
                 self.fill(&mut page, &entries);
                 next
             };
-            after = guard.read_with_query_slot(caller, step).await;
+            after = guard.scan_step(caller, step).await;
             if after.is_none() || page.has_next {
                 return page.into_response();
             }
@@ -100,9 +113,8 @@ impl EntrySearch {
     }
 
     /// Adds matching entries until the page is full.
-    fn fill(&self, page: &mut EntryPage, entries: &[&RegistrationEntry]) {
-        let mut text = String::new();
-        for entry in entries.iter().filter(|entry| self.fits(entry, &mut text)) {
+    fn fill(&mut self, page: &mut EntryPage, entries: &[&RegistrationEntry]) {
+        for entry in entries.iter().filter(|entry| self.words.match_entry(entry)) {
             if page.entries.len() == self.page_size || page.bytes > PAGE_BYTES {
                 page.has_next = true;
                 return;
@@ -112,27 +124,6 @@ impl EntrySearch {
             page.entries.push(entry);
         }
     }
-
-    /// Returns true if the entry contains all search terms. `text` is a reusable buffer.
-    fn fits(&self, entry: &RegistrationEntry, text: &mut String) -> bool {
-        if self.words.is_empty() {
-            return true;
-        }
-        text.clear();
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{}\n{}\n{}", entry.spiffe_id, entry.id, entry.hint);
-        for selector in &entry.selectors {
-            let _ = write!(text, "\n{selector}");
-        }
-        for name in &entry.dns_names {
-            let _ = write!(text, "\n{name}");
-        }
-        match text.is_ascii() {
-            true => text.make_ascii_lowercase(),
-            false => *text = text.to_lowercase(),
-        }
-        self.words.iter().all(|word| text.contains(word.as_str()))
-    }
 }
 
 /// A page of search results.
@@ -140,7 +131,7 @@ impl EntrySearch {
 struct EntryPage {
     entries: Vec<Entry>,
     bytes: usize,
-    /// Whether a further match did not fit on this page.
+    /// Whether there are more matches after this page.
     has_next: bool,
 }
 
@@ -151,6 +142,7 @@ impl EntryPage {
         wire::FindEntriesResponse {
             next_page_token: token.unwrap_or_default(),
             entries: self.entries,
+            agent_id: String::new(),
         }
     }
 }
@@ -199,7 +191,7 @@ pub(super) async fn list_expiring(
             );
             last
         };
-        after = guard.read_with_query_slot(caller, step).await;
+        after = guard.scan_step(caller, step).await;
         agents.sort();
         agents.truncate(limit);
         if after.is_none() {
@@ -311,6 +303,7 @@ mod tests {
             text: text.into(),
             page_size: size,
             page_token: token.into(),
+            agent_id: String::new(),
         };
         let found = service.find_entries(local_request(asked)).await.unwrap();
         let found = found.into_inner();
@@ -348,6 +341,59 @@ mod tests {
         let (page, token) = find(&service, "shop", 1, "").await;
         assert_eq!(page, "e2");
         assert_eq!(find(&service, "shop", 1, &token).await.0, "e3");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_are_found_by_their_parent_and_by_the_agent_that_serves_them() {
+        let server = TestServer::new().await;
+        let agent = server.join("a", &[]).await.to_string();
+        let served = |id, path| Entry {
+            parent_id: agent.clone(),
+            ..entry(id, path)
+        };
+        let entries = vec![served("e1", "/b"), served("e2", "/a"), entry("e3", "/c")];
+        create(&server, entries).await;
+        let service = server.services.cluster.clone();
+        assert_eq!(find(&service, "/node", 0, "").await.0, "e3");
+        let mut request = wire::FindEntriesRequest {
+            agent_id: agent.clone(),
+            page_size: 1,
+            ..wire::FindEntriesRequest::default()
+        };
+        for id in ["e2", "e1"] {
+            let found = service.find_entries(local_request(request.clone())).await;
+            let found = found.unwrap().into_inner();
+            let ids: Vec<&str> = found.entries.iter().map(|one| &*one.id).collect();
+            assert_eq!((ids, &found.agent_id), (vec![id], &agent));
+            request.page_token = found.next_page_token;
+        }
+        assert_eq!(request.page_token, "");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_explanation_reports_that_it_stopped_before_the_last_candidate() {
+        let server = TestServer::new().await;
+        // An entry is a candidate once for each selector that it shares with the workload.
+        let selectors: Vec<Selector> = (0..20)
+            .map(|group| Selector {
+                kind: "unix".into(),
+                value: format!("supplementary_gid:{group}"),
+            })
+            .collect();
+        let numbered = |number: usize| Entry {
+            selectors: selectors.clone(),
+            ..entry(&format!("e{number}"), &format!("/{number}"))
+        };
+        let count = mintmark_queries::explain::EXAMINED_ENTRIES_MAX / selectors.len();
+        for (numbers, truncated) in [(0..count, false), (count..count + 1, true)] {
+            create(&server, numbers.map(numbered).collect()).await;
+            let request = local_request(wire::ExplainEntriesRequest {
+                spiffe_id: String::new(),
+                selectors: selectors.clone(),
+            });
+            let found = server.services.cluster.explain_entries(request).await;
+            assert_eq!(found.unwrap().into_inner().truncated, truncated);
+        }
     }
 
     #[tokio::test(start_paused = true)]

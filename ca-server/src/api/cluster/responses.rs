@@ -53,9 +53,9 @@ pub(super) struct LocalStatus {
     pub(super) reachable_members: BTreeSet<u64>,
     /// Members whose state differs from its own.
     pub(super) diverged_member_count: usize,
-    /// The newest format that every server supports, if all have reported it.
+    /// The newest format that every server supports, if all servers have reported their version.
     pub(super) common_format_version: Option<u32>,
-    /// The newest format of each server that has reported it.
+    /// The newest format supported by each server that has reported its version.
     pub(super) format_by_server: BTreeMap<u64, u32>,
     /// The reason that the last scheduled backup failed.
     pub(super) backup_problem: String,
@@ -80,7 +80,7 @@ impl LocalStatus {
         })
     }
 
-    /// Replication to a member, as the leader last reported it.
+    /// Returns the replication status of a member, as last reported by the leader.
     fn replication_to(&self, node_id: u64, raft: &RaftStatus) -> Option<wire::Replication> {
         let leader = raft.leader?;
         let health = match leader == self.node_id {
@@ -97,7 +97,8 @@ impl LocalStatus {
         there.saturating_mul(2) > raft.voters.len()
     }
 
-    /// Returns true if a server is reachable and reports nothing that blocks issuance. Older releases report no health.
+    /// Returns true if a server is reachable and reports no problems that block issuance. Older releases do not report
+    /// their health.
     fn can_issue(&self, node_id: u64) -> bool {
         let is_well =
             |health: wire::Health| !health.sealed && !health.stale && health.clock != SKEWED;
@@ -245,7 +246,8 @@ fn part(part: AuthorityKindProgress) -> wire::replacement::Part {
     }
 }
 
-/// Returns a member's last log index. The leader knows it for all members, and others only for themselves.
+/// Returns a member's last log index. The leader tracks this for all members, but other servers only know their own
+/// index.
 fn matched_index(raft: &RaftStatus, local_status: &LocalStatus, node_id: u64) -> u64 {
     if node_id == local_status.node_id {
         return raft.last_log_index.unwrap_or(0);
@@ -301,7 +303,7 @@ impl ExplainQuery {
     /// Parses a request.
     ///
     /// # Errors
-    /// Fails if it is empty, or a field is malformed or too long.
+    /// Fails if the request is empty, or if a field is malformed or too long.
     pub(super) fn from_wire(wire: &wire::ExplainEntriesRequest) -> Result<Self, ApiError> {
         if wire.selectors.len() > SELECTORS_MAX {
             return Err(ApiError::TooLarge {
@@ -348,8 +350,8 @@ pub(super) fn serving_agents(
     own.map(|one| one.agents)
 }
 
-/// Returns the entries of an identity, or those that the selectors match or nearly match, with the agents that may
-/// serve them. Without selectors, none are reported as missing.
+/// Returns the entries for an identity, or the entries that fully or nearly match the selectors, with the agents that
+/// may serve them. Missing selectors are only reported if the query includes selectors.
 pub(super) fn explain_entries(
     state: &State,
     view: &ScopedState<'_>,
@@ -371,8 +373,9 @@ pub(super) fn explain_entries(
             let live = near.entry.parent_id.is_server() && near.entry.is_live(now);
             state.is_active_agent(agent) && (live || state.is_authorized(agent, near.entry, now))
         });
+        // Take at least one agent, because an empty list would imply that no agent serves the entry.
         let agents: Vec<_> = may_serve
-            .take(agents_left)
+            .take(agents_left.max(1))
             .map(ToString::to_string)
             .collect();
         agents_left = agents_left.saturating_sub(agents.len());
@@ -388,6 +391,7 @@ pub(super) fn explain_entries(
         }
     };
     wire::ExplainEntriesResponse {
-        matches: found.into_iter().map(shown).collect(),
+        matches: found.matches.into_iter().map(shown).collect(),
+        truncated: found.truncated,
     }
 }

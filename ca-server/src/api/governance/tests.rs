@@ -409,6 +409,7 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         }
         Action::CheckEntries => {
             let asked = cluster::CheckEntriesRequest {
+                others: Vec::new(),
                 delete: vec!["umbrella-web".to_owned()],
                 ..cluster::CheckEntriesRequest::default()
             };
@@ -432,6 +433,18 @@ async fn ask(world: &World, operator: u8, action: Action) -> Option<Result<Strin
         Action::FindEntries => {
             let asked = cluster::FindEntriesRequest::default();
             told(cluster.find_entries(by!(asked)).await)
+        }
+        Action::FindAgents => {
+            let asked = cluster::FindAgentsRequest::default();
+            told(cluster.find_agents(by!(asked)).await)
+        }
+        Action::CountIssuances => {
+            let asked = cluster::CountIssuancesRequest {
+                since_ms: 0,
+                bucket_seconds: 60,
+                buckets: 1,
+            };
+            told(cluster.count_issuances(by!(asked)).await)
         }
         Action::PreviewRestore => {
             let asked = cluster::ConfirmRestoreRequest::default();
@@ -815,6 +828,7 @@ async fn a_tenant_reaches_nothing_of_others_by_any_method() {
         Action::LocateAgents,
         Action::ExplainEntries,
         Action::FindEntries,
+        Action::FindAgents,
         Action::ListExpiring,
     ] {
         assert!(answered.contains(action.name()));

@@ -757,7 +757,7 @@ fn near_matches_name_what_is_missing_and_who_could_serve() {
     cluster.create(entry("none", AGENT, "/none", &["z:z"]));
     cluster.create(entry("lost", "/nowhere", "/hit", &["u:1", "p:y"]));
     let state = &cluster.state;
-    let found = explain_selectors(state, &have(&["u:1", "other:1"]), |_| true, 1, 10);
+    let found = explain_selectors(state, &have(&["u:1", "other:1"]), |_| true, 1, 10).matches;
     let shown: Vec<(&str, usize, usize)> = found
         .iter()
         .map(|near| {
@@ -774,7 +774,9 @@ fn near_matches_name_what_is_missing_and_who_could_serve() {
         [Selector::parse("p:x").unwrap()]
     );
     assert_eq!(
-        explain_selectors(state, &have(&["u:1"]), |_| true, 5, 2).len(),
+        explain_selectors(state, &have(&["u:1"]), |_| true, 5, 2)
+            .matches
+            .len(),
         2,
         "bounded"
     );
@@ -785,12 +787,15 @@ fn near_matches_name_what_is_missing_and_who_could_serve() {
         &have(&["u:1"]),
         |_| true,
         10,
-    );
+    )
+    .matches;
     let ids: Vec<&str> = of_id.iter().map(|near| near.entry.id.as_str()).collect();
     assert_eq!(ids, ["hit", "lost"]);
-    assert_eq!(of_id[0].agents, BTreeSet::from([test_spiffe_id(AGENT)]));
+    assert_eq!(*of_id[0].agents, BTreeSet::from([test_spiffe_id(AGENT)]));
     assert!(
-        explain_spiffe_id(state, &test_spiffe_id("/unknown"), &have(&[]), |_| true, 10).is_empty()
+        explain_spiffe_id(state, &test_spiffe_id("/unknown"), &have(&[]), |_| true, 10)
+            .matches
+            .is_empty()
     );
 }
 

@@ -1,5 +1,7 @@
 //! `mintmark ui`: who is let in, what the page answers, and how far an operator sees.
 
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::Duration;
 
 use chaos_tests::real_processes::dev::DevCluster;
@@ -16,20 +18,24 @@ const PATIENCE: Duration = Duration::from_secs(30);
 fn the_page_answers_questions_to_the_browser_that_was_let_in() {
     let dev = DevCluster::start(&[]);
     register_hostile_entries(&dev);
-    let page = UiPage::open(dev.command(&["ui"]));
+    let page = UiPage::open(ui_with_fake_kubectl(&dev));
     only_its_browser_is_answered(&page);
     it_is_read_only_and_loads_nothing_from_elsewhere(&page);
     a_port_that_is_taken_is_refused(&dev, &page);
+    a_pod_is_explained_with_its_own_selectors(&dev, &page);
+    the_audit_log_is_filtered_and_linked(&dev, &page);
 
     let domain = dev.endpoints().trust_domain;
     let own = dev.endpoints().workload_spiffe_id;
     let process = format!("why?subject={}", std::process::id());
     let answers = [
-        ("", "What do you want to know?"),
+        ("", "Overview"),
         ("expiring", "/hostile-0"),
         ("identities?text=HOSTILE-1", "/hostile-1"),
         (process.as_str(), "Matching identities"),
-        ("why?subject=shop%2Fweb-1", "no entry matches"),
+        ("why?subject=k8s:ns:none", "no entry matches"),
+        ("why?subject=/shop/web", "/shop/web</bdi>"),
+        ("search?q=hostile", "/hostile-1"),
         ("changes?about=", "entry.create"),
         ("leaf?number=1", "the proof is verified"),
     ];
@@ -47,7 +53,7 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
     }
     let identity = page.fetch(&format!("identity?id={own}")).body;
     assert!(
-        identity.contains("has 1 entry and") && identity.contains(">leaf "),
+        identity.contains("has 1 entry and") && identity.contains("leaf?number="),
         "{identity}"
     );
     assert!(
@@ -63,9 +69,129 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
         ("identity?id=web", 400),
         ("why?subject=uid:7", 400),
         ("leaf?number=99999999", 400),
+        ("changes?since=yesterday", 400),
         ("nothing", 404),
     ] {
         assert_eq!(page.fetch(path).code, code, "{path} in {domain}");
+    }
+}
+
+/// The only program on the console's `PATH` is a `kubectl` that knows one pod.
+fn ui_with_fake_kubectl(dev: &DevCluster) -> Command {
+    let pod = serde_json::json!({
+        "metadata": {"name": "web-1", "namespace": "shop"},
+        "spec": {"serviceAccountName": "web", "nodeName": "n1", "containers": [{"name": "app"}]},
+    });
+    let script = format!(
+        "#!/bin/sh\n\
+         if [ \"$*\" = 'get pod web-1 --namespace shop -o json' ]; then echo '{pod}'; exit; fi\n\
+         echo 'pod not found' >&2; exit 1\n"
+    );
+    let directory = dev.directory().join("bin");
+    std::fs::create_dir(&directory).unwrap();
+    let kubectl = directory.join("kubectl");
+    std::fs::write(&kubectl, script).unwrap();
+    std::fs::set_permissions(&kubectl, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let mut command = dev.command(&["ui"]);
+    command.env("PATH", directory);
+    command
+}
+
+#[track_caller]
+fn assert_shows(page: &UiPage, path: &str, texts: &[&str]) -> String {
+    let body = page.fetch(path).body;
+    for text in texts {
+        assert!(body.contains(text), "{path} lacks {text}: {body}");
+    }
+    body
+}
+
+fn a_pod_is_explained_with_its_own_selectors(dev: &DevCluster, page: &UiPage) {
+    let endpoints = dev.endpoints();
+    let (domain, parent) = (&endpoints.trust_domain, endpoints.node_alias());
+    for account in ["web", "db"] {
+        let (id, selector) = (
+            format!("spiffe://{domain}/shop/{account}"),
+            format!("k8s:sa:{account}"),
+        );
+        let entry = [
+            "entry",
+            "create",
+            "--parent-id",
+            &parent,
+            "--spiffe-id",
+            &id,
+        ];
+        let selectors = ["--selector", "k8s:ns:shop", "--selector", &selector];
+        dev.json(&[&entry[..], &selectors].concat());
+    }
+    let explained = [
+        "Matching identities",
+        "also requires k8s:sa:db",
+        "--selector k8s:sa:web",
+    ];
+    let body = assert_shows(page, "why?subject=shop/web-1", &explained);
+    assert!(!body.contains("also requires k8s:sa:web"), "{body}");
+    assert_shows(
+        page,
+        "why?subject=shop/web-1/other",
+        &["MM-3023", "choose one: app"],
+    );
+    assert_shows(page, "why?subject=shop/gone", &["MM-3022", "pod not found"]);
+}
+
+/// Returns the first link on a page that starts with this text.
+#[track_caller]
+fn link(body: &str, start: &str) -> String {
+    let mut links = body
+        .split("href=\"")
+        .filter_map(|rest| rest.split('"').next());
+    let found = links.find(|link| link.starts_with(start));
+    found
+        .unwrap_or_else(|| panic!("no link to {start}: {body}"))
+        .replace("&amp;", "&")
+}
+
+fn the_audit_log_is_filtered_and_linked(dev: &DevCluster, page: &UiPage) {
+    let shows_creation = |filter: &str| {
+        let answer = page.fetch(&format!("changes?about=/shop/web{filter}"));
+        assert_eq!(answer.code, 200, "{filter}: {}", answer.body);
+        answer.body.contains("entry.create")
+    };
+    for filter in [
+        "",
+        "&actor=local",
+        "&actor=local+administrator",
+        "&since=1h",
+    ] {
+        assert!(shows_creation(filter), "{filter}");
+    }
+    for filter in ["&actor=nobody", "&until=1h", "&since=2999-01-01"] {
+        assert!(!shows_creation(filter), "{filter}");
+    }
+
+    let events = page.fetch("changes?about=/shop/web").body;
+    let event = link(&events, "leaf?");
+    let shown = assert_shows(page, &event, &["entry.create", "local administrator"]);
+    let entry = link(&shown, "entry?");
+    let identity = link(&assert_shows(page, &entry, &["k8s:sa:web"]), "identity?");
+    let shown = assert_shows(page, &identity, &[&entry, &event]);
+    assert_shows(page, &link(&shown, "agent?"), &[&entry]);
+
+    let (_, entry_id) = entry.split_once('=').unwrap();
+    let (_, index) = event.split_once('=').unwrap();
+    let server = &dev.endpoints().servers[0].name;
+    for (text, found) in [
+        ("/shop/web", vec![entry.as_str(), &event]),
+        (entry_id, vec![&entry, &event]),
+        ("k8s:sa:web", vec![&entry]),
+        (index, vec![&event]),
+        ("entry.create", vec!["/shop/db"]),
+        ("join_token", vec!["agent?id="]),
+        (server, vec![">Servers</h2>"]),
+        ("no-such-thing", vec!["Nothing visible to you matches"]),
+    ] {
+        assert_shows(page, &format!("search?q={text}"), &found);
     }
 }
 
@@ -153,9 +279,9 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
 
     let page = UiPage::open(far.command(&["ui"]));
     for path in [
-        "",
         "expiring",
         "identities?text=web",
+        "search?q=web",
         "changes?about=",
         "identity?id=spiffe://x/other/web",
     ] {
@@ -166,8 +292,9 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
             "{path}: {}",
             answer.body
         );
-        let shown = answer
-            .body
+        // The heading repeats the requested ID.
+        let (_, shown) = answer.body.split_once("</h1>").unwrap();
+        let shown = shown
             .replace("other%2Fweb", "")
             .replace("value=\"spiffe", "");
         assert!(!shown.contains("/other/web</bdi>"), "{path}: {shown}");
@@ -176,4 +303,28 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
     }
     let hidden = "Authorities, grants and API keys are not listed";
     assert!(page.fetch("expiring").body.contains(hidden));
+    // The development node has no name in the tenant's scope.
+    let admin = UiPage::open(dev.command(&["ui"]));
+    let agent = link(&admin.fetch("agents").body, "agent?");
+    assert_eq!(page.fetch(&agent).code, 404);
+    assert_shows(&page, "agents", &["0 agents"]);
+    let no_svids = ">0</span> in the last";
+    assert_shows(&page, "panel?name=issuance", &[no_svids]);
+    let all = assert_shows(&admin, "panel?name=issuance", &["</span> in the last"]);
+    assert!(!all.contains(no_svids), "{all}");
+    for path in [
+        "",
+        "search?q=/other/web",
+        "changes?actor=local&issued=yes",
+        &agent,
+    ] {
+        let body = assert_shows(&page, path, &["tenant /acme"]);
+        assert!(!body.contains("/other/web</bdi>"), "{path}: {body}");
+    }
+
+    // An operator's name finds their events, although the log has only their ID.
+    let signed_in = ["operator.sign-in", "acme</bdi>"];
+    assert_shows(&admin, "changes?about=acme", &signed_in);
+    assert_shows(&admin, "search?q=acme", &signed_in);
+    assert_shows(&admin, "search?q=tenant", &["grant.create"]);
 }

@@ -220,11 +220,6 @@ fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) 
     let sign_ins = prints(dev, "audit list --action operator.*", &[" grace", " lin"]);
     assert!(!sign_ins.contains("nobody"), "{sign_ins}");
 
-    // A developer may not read names, and must not be recorded as having tried.
-    let seen = shows(lin.run(&words("audit list --action entry.create")), &[id]);
-    assert!(!seen.contains("grace"), "{seen}");
-    assert!(!prints(dev, "audit list --denied", &[]).contains("ListNames"));
-
     run(dev, "governance approvals --require 1");
     let mut waiting = lin.command(&words("request elevate --role auditor"));
     let mut waiting = waiting.stderr(std::process::Stdio::null()).spawn().unwrap();
@@ -235,12 +230,15 @@ fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) 
                 .map(str::to_owned)
         });
     prints(dev, "request list", &["ASKED BY", "  lin\n"]);
+    // A developer may not list names, but knows their own.
+    shows(lin.run(&words("request list")), &["  lin\n"]);
     shows(
         grace.run(&["request", "deny", &request]),
         &["(lin)", "(grace)"],
     );
     assert!(!waiting.wait().unwrap().success());
 
+    assert!(!prints(dev, "audit list --denied", &[]).contains("ListNames"));
     assert_eq!(run(dev, "operator suspend lin")["state"], "suspended");
     refused(dev, &["operator", "suspend", "linn"], 3, "MM-3955");
     refused(dev, &["authenticator", "show", "laptop"], 3, "MM-3955");

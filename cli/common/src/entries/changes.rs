@@ -1,9 +1,10 @@
-//! Computes the changes that make a cluster's entries match a set of files. `apply` reads the files and executes them.
+//! Computes the changes needed to reconcile a cluster's entries with a set of files. `apply` reads the files and
+//! applies the changes.
 //!
 //! Entries that already match are not changed, each existing entry matches at most one desired entry, and nothing is
 //! deleted unless pruning was requested. If an entry's selectors change in a file, the entry is updated in place rather
-//! than duplicated, provided that it was created from a file of the same name. Only then is it known to belong to that
-//! file.
+//! than duplicated. This requires that the entry was created from a file with the same name, since there is no other
+//! way to tell which file it belongs to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,7 @@ pub struct EntryUpdate {
     pub entry: EntryDocument,
     /// The fields that differ, as name, old value and new value.
     pub fields: Vec<(&'static str, String, String)>,
-    /// The revision to update, or 0 for any.
+    /// The expected revision of the entry, or 0 for an unconditional update.
     pub expected_revision: i64,
     /// The entry's current revision in the cluster.
     pub revision: i64,
@@ -82,10 +83,11 @@ pub struct EntryChanges {
     pub update: Vec<EntryUpdate>,
     /// Entries to prune because no file defines them.
     pub delete: Vec<EntryDocument>,
-    /// Entries that no file defines but that are kept, and that share a SPIFFE ID with a created or updated entry.
-    /// Includes only those that have the same parent or selectors, or were created from these files.
+    /// Entries that are kept although they are absent from the files, and that share a SPIFFE ID with a created or
+    /// updated entry. An entry is only included if it also has the same parent or selectors, or was created from these
+    /// files.
     pub kept: Vec<EntryDocument>,
-    /// Entries that are missing from the cluster and would already have expired.
+    /// Entries in the files that do not exist in the cluster and whose expiry has already passed.
     pub expired: Vec<EntryDocument>,
     /// Number of entries that already match.
     pub unchanged: usize,
@@ -105,8 +107,8 @@ fn key(entry: &EntryDocument) -> EntryIdentity {
     )
 }
 
-/// Normalizes the ID of a join-token agent to its form before joining. Entries refer to such an agent by different IDs
-/// before and after it joins, and a file may contain either.
+/// Normalizes the ID of a join-token agent to its pre-join form. The agent's ID in entries changes when it joins, and a
+/// file may contain either form.
 fn settled(text: &str) -> String {
     let alias = text.strip_prefix(AGENT_ID_SELECTOR);
     let (kind, id) = match alias.and_then(|rest| rest.strip_prefix(':')) {
@@ -139,7 +141,7 @@ pub fn check_no_duplicates(desired_entries: &[DesiredEntry]) -> Result<(), Failu
     Ok(())
 }
 
-/// The SPIFFE ID and parent, which identify an entry across a change of selectors.
+/// The SPIFFE ID and parent, used to identify an entry whose selectors have changed.
 type IdentityLocation = (String, String);
 
 fn identity_location(entry: &EntryDocument) -> IdentityLocation {
@@ -147,7 +149,8 @@ fn identity_location(entry: &EntryDocument) -> IdentityLocation {
 }
 
 impl EntryChanges {
-    /// Compares the files with the cluster. Entries in `prune_scope` that exist only in the cluster are to be deleted.
+    /// Compares the files with the cluster. Entries in `prune_scope` that exist only in the cluster are marked for
+    /// deletion.
     pub fn between(
         desired_entries: Vec<DesiredEntry>,
         existing: Vec<EntryDocument>,
@@ -192,7 +195,7 @@ impl EntryChanges {
         let new = changes.find_described(desired_entries, &mut by_id);
         changes.find_replaced(new, is_own, &mut by_id, now);
         let touched = changes.touched();
-        // The same service on another node is not worth reporting, unless a file may have named the wrong node.
+        // Don't report entries for the same service on other nodes, unless a file may have specified the wrong node.
         let is_beside_touched = |entry: &EntryDocument| {
             let (id, parent, selectors) = key(entry);
             touched.get(&id).is_some_and(|new| {
@@ -210,14 +213,16 @@ impl EntryChanges {
         changes
     }
 
-    /// Removes the entries that the files define from `by_id`, and returns those that exist only in the files.
+    /// Removes from `by_id` the entries that are defined in the files, and returns the desired entries that do not
+    /// exist in the cluster.
     fn find_described(
         &mut self,
         wanted: Vec<DesiredEntry>,
         by_id: &mut BTreeMap<String, EntryDocument>,
     ) -> Vec<DesiredEntry> {
         let mut without_id = Vec::new();
-        // Match by ID first, so that entries without one cannot claim these.
+        // Match by ID first, so that a desired entry without an ID cannot be paired with an entry that is referenced by
+        // ID.
         for one in wanted {
             match by_id.remove(&one.entry.id) {
                 Some(old) => self.compare(&old, one, 0),
@@ -239,8 +244,8 @@ impl EntryChanges {
         new
     }
 
-    /// Removes from `by_id` the entries that were created from these files with different selectors. If several have
-    /// the same SPIFFE ID and parent, any pairing will do.
+    /// Removes from `by_id` the entries that were created from these files but whose selectors have since changed.
+    /// Entries with the same SPIFFE ID and parent are paired arbitrarily.
     fn find_replaced(
         &mut self,
         new: Vec<DesiredEntry>,
@@ -262,7 +267,8 @@ impl EntryChanges {
             let candidates = former.get_mut(&identity_location(&one.entry));
             let old = candidates.filter(|_| one.entry.id.is_empty());
             match old.and_then(Vec::pop).and_then(|id| by_id.remove(&id)) {
-                // Require this revision: after a concurrent change, the entry may belong to another workload.
+                // Make the update conditional on this revision, because a concurrent change may have reassigned the
+                // entry to another workload.
                 Some(old) => self.compare(&old, one, old.revision),
                 None => self.create.push(one),
             }
@@ -326,7 +332,7 @@ fn differences(old: &EntryDocument, new: &EntryDocument) -> Vec<(&'static str, S
 }
 
 impl EntryDocument {
-    /// Returns the fields that files control, as text. Unordered lists are sorted.
+    /// Returns the fields that can be set in a file, formatted as text. Unordered lists are sorted.
     pub fn values(&self) -> Vec<(&'static str, String)> {
         let sorted = |items: BTreeSet<String>| Vec::from_iter(items).join(" ");
         let ExpiryTime(expires_at) = self.expires_at;

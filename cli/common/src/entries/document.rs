@@ -37,7 +37,7 @@ pub struct EntryDocument {
     /// The agent, node alias or server authorized to serve the entry.
     #[serde(deserialize_with = "field_formats::deserialize_spiffe_id")]
     pub parent_id: String,
-    /// Selectors that a workload must all match.
+    /// Selectors for the entry. A workload must match all of them.
     #[serde(alias = "selector", deserialize_with = "deserialize_selectors")]
     pub selectors: Vec<SelectorDocument>,
     /// X.509-SVID TTL, in seconds or as `10m`. 0 selects the cluster default.
@@ -77,11 +77,11 @@ pub struct EntryDocument {
     /// Whether JWT-SVIDs carry a `jti` claim.
     #[serde(default, deserialize_with = "null_as_default")]
     pub jwt_svid_include_jti: bool,
-    /// Increases with each change, starting above the revisions of deleted entries. A file that specifies a revision
-    /// cannot overwrite a later change.
+    /// Revision number, which increases with each change and starts higher than the revision of any deleted entry. If a
+    /// file specifies a revision, applying it cannot overwrite a later change.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub revision: i64,
-    /// SPIRE's revision counter, which is meaningless here. Ignored on input.
+    /// SPIRE's revision counter, which Mintmark does not use. Ignored on input.
     #[serde(
         default,
         skip_serializing,
@@ -91,7 +91,7 @@ pub struct EntryDocument {
     /// Creation time as a Unix timestamp in seconds. Ignored on input.
     #[serde(default, deserialize_with = "field_formats::deserialize_number")]
     pub created_at: i64,
-    /// Where SPIRE's exports put `disable_x509_svid_prefetch` and `jwt_svid_include_jti`.
+    /// The object that contains `disable_x509_svid_prefetch` and `jwt_svid_include_jti` in SPIRE's exports.
     #[serde(default, skip_serializing)]
     pub additional_attributes: Option<AttributesDocument>,
 }
@@ -113,7 +113,7 @@ fn domain_name(text: &str) -> String {
 }
 
 impl EntryDocument {
-    /// Converts the entry to its wire form, validating what can be validated locally.
+    /// Converts the entry to its wire form and performs client-side validation.
     pub fn to_wire(&self) -> Result<types::Entry, Failure> {
         let more = self.additional_attributes.unwrap_or_default();
         let selectors = self.selectors.iter().map(SelectorDocument::to_wire);
@@ -189,7 +189,7 @@ impl EntryDocument {
         self.selectors.iter().map(ToString::to_string).collect()
     }
 
-    /// Formats the ID, selectors and parent on one line. These distinguish entries with the same SPIFFE ID.
+    /// Formats the ID, selectors and parent on one line, to distinguish entries that have the same SPIFFE ID.
     pub fn parent_and_selectors_line(&self) -> String {
         let selectors = self.selector_texts().join(", ");
         format!("{}  {selectors}  below {}", self.id, self.parent_id)
@@ -205,7 +205,7 @@ impl EntryDocument {
             _: self.parent_id => label("parent id"), parent_name;
             _: self.selector_texts() => column("SELECTORS"), label("selectors");
             _: self.parent_id => column("PARENT"), parent_name;
-            // Users wonder why a new entry does not start at revision 1.
+            // Add an explanation, since users may expect a new entry to start at revision 1.
             _: format!("{}, increases with each change", self.revision) => label("revision");
             _: ttl(self.x509_svid_ttl) => wide("X509 TTL"), label("x509 ttl");
             _: ttl(self.jwt_svid_ttl) => wide("JWT TTL"), label("jwt ttl");

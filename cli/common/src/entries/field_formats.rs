@@ -1,4 +1,4 @@
-//! Parsers for the formats in which users and other tools write entry fields.
+//! Parsers for the entry field formats used by people and by other tools.
 //!
 //! TTLs may be numbers or durations such as `10m`; times may be Unix timestamps, RFC 3339 or dates; SPIFFE IDs may be
 //! text or SPIRE's object form; and fields may be present but empty. Ambiguous input is rejected with a list of the
@@ -85,7 +85,8 @@ impl<'de> Deserialize<'de> for ExpiryTime {
         }
         match Option::deserialize(deserializer)? {
             None => Ok(Self(0)),
-            // An export can have such a value, and must still apply. `describe_problem` rejects it in a change.
+            // Accept out-of-range values here, so that an export that contains one can still be applied.
+            // `describe_problem` rejects the value if the entry is being created or changed.
             Some(Form::Seconds(seconds)) if seconds > SECONDS_MAX => Ok(Self(seconds)),
             Some(Form::Seconds(number)) => number.to_string().parse().map_err(D::Error::custom),
             Some(Form::Text(text)) => text.parse().or_else(|error| {
@@ -103,7 +104,7 @@ impl<'de> Deserialize<'de> for ExpiryTime {
 }
 
 impl ExpiryTime {
-    /// Explains why this expiry is invalid for an entry, if it is.
+    /// Returns an explanation if this expiry is invalid for an entry.
     pub fn describe_problem(self, now: Timestamp) -> Option<String> {
         let Self(seconds) = self;
         if seconds == 0 {

@@ -1,6 +1,6 @@
 //! Formats YAML and JSON parse errors, with suggestions for unknown entry fields.
 //!
-//! Synonyms are only suggested, never accepted. The fields are defined in `document`.
+//! Synonyms are used for suggestions only and are not accepted as input. The fields are defined in `document`.
 
 use mintmark_runtime::config::{closest_word, parse_unknown_field_error};
 
@@ -90,7 +90,7 @@ pub fn describe_unknown_field<S: AsRef<str>>(field: &str, known: &[S]) -> String
     }
 }
 
-/// Returns the field for which `field` is a synonym, if it is among `known`.
+/// Returns the field that `field` is a synonym for, provided that it is listed in `known`.
 fn usual_name(field: &str, known: &[&str]) -> Option<&'static str> {
     let plain: String = field
         .chars()

@@ -1,11 +1,11 @@
 //! Detects YAML mistakes that the parser reports misleadingly: inconsistent indentation, a missing space after a colon,
 //! and a list item without a dash.
 //!
-//! It runs only on text that failed to parse, so it never rejects valid input.
+//! Detection runs only on text that has already failed to parse, so valid input is never rejected.
 
 use std::iter::zip;
 
-/// The top-level fields of an entry, excluding those that SPIRE nests.
+/// The top-level fields of an entry, excluding the fields in SPIRE's nested object.
 const FIELDS: [&str; 20] = [
     "id",
     "entry_id",
@@ -29,7 +29,7 @@ const FIELDS: [&str; 20] = [
     "created_at",
 ];
 
-/// Describes the first mistake and its line.
+/// Describes the first mistake found, including its line number.
 pub fn find_yaml_mistake(text: &str) -> Option<String> {
     // Indentation of the current entry's fields.
     let mut indent: Option<usize> = None;

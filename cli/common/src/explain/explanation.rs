@@ -26,7 +26,9 @@ pub struct Explanation {
     pub matches: Vec<MatchingEntry>,
     pub near: Vec<NearMatchEntry>,
     pub registered: Vec<RegisteredEntry>,
-    /// Whether the query was not about a particular node, so that the output must not refer to one.
+    /// Whether the server stopped before it had examined all candidates.
+    truncated: bool,
+    /// Whether the query is node-independent, in which case the output must not refer to a specific node.
     #[serde(skip)]
     pub is_for_any_machine: bool,
 }
@@ -49,7 +51,7 @@ pub struct MatchingEntry {
     pub issued_on_first_use: bool,
     /// The selectors that a process must match.
     pub(super) selectors: Vec<String>,
-    /// Why no process receives the identity, regardless of its selectors.
+    /// The reason the identity is withheld from all processes, regardless of their selectors.
     pub withheld: Option<String>,
 }
 
@@ -77,7 +79,7 @@ fn selector_texts(selectors: &[state::Selector]) -> Vec<String> {
         .collect()
 }
 
-/// Explains why the agent serves an entry to no workload.
+/// Explains why the agent withholds an entry from all workloads.
 fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
     let selectors = selector_texts(&entry.selectors).into_iter();
     let impossible = selectors.filter_map(|text| {
@@ -98,8 +100,8 @@ fn withheld(entry: &state::Entry, now: Timestamp) -> Option<String> {
 }
 
 impl MatchingEntry {
-    /// Describes how the node handles this entry, the first of `all` matches. Without a process, lists the required
-    /// selectors.
+    /// Describes how the node handles this entry, which is the first of `all` matching entries. If no process was
+    /// specified, lists the required selectors.
     fn verdict(&self, all: usize, is_without_process: bool) -> String {
         let id = &self.spiffe_id;
         if let Some(why) = &self.withheld {
@@ -200,13 +202,25 @@ impl Explanation {
             ..Self::default()
         };
         explanation.merge_server_response(response);
-        explanation.verdict = explanation.verdict_anywhere();
+        explanation.verdict = explanation.verdict_anywhere() + explanation.caveat();
         explanation
     }
 
     pub(super) fn merge_server_response(&mut self, response: &cluster::ExplainEntriesResponse) {
         self.server_asked = true;
+        self.truncated = response.truncated;
         self.registered = response.matches.iter().map(RegisteredEntry::new).collect();
+    }
+
+    /// Returns the text to append to a verdict that may be incomplete.
+    pub fn caveat(&self) -> &'static str {
+        match self.truncated {
+            true => {
+                " (the server stopped after 10,000 entries and may have missed a match: \
+                 check a specific identity with `mintmark explain --spiffe-id SPIFFE_ID`)"
+            }
+            false => "",
+        }
     }
 
     pub(super) fn merge_agent_response(
@@ -267,7 +281,8 @@ impl Explanation {
             let served = self.matches.iter().filter(|one| one.problem.is_empty());
             return found.verdict(served.count(), self.selectors.is_empty());
         }
-        // A full match under another parent is closer than a local entry with a missing selector.
+        // An entry that fully matches but has a different parent is considered a closer match than a local entry with a
+        // missing selector.
         match self.registered.iter().find(|r| r.missing.is_empty()) {
             Some(elsewhere) if elsewhere.agents.is_empty() => {
                 return format!(

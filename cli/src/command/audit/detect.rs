@@ -9,6 +9,7 @@ use clap::Args;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource;
 use mintmark_cli_common::time_format::DateOrAge;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
@@ -52,9 +53,12 @@ pub async fn run(args: &DetectArgs, context: &Context) -> Result<(), Failure> {
             .await?;
         }
     }
-    context
-        .output
-        .print_records(found.iter().map(describe), "findings")?;
+    let records = found.iter().map(describe);
+    match args.file {
+        // A file may come from another cluster, and must be readable without a server.
+        Some(_) => context.output.print_records(records, "findings")?,
+        None => resource::print_list(records.collect(), "findings", context).await?,
+    }
     let is_severe = |one: &&Finding| matches!(one.level, "high" | "critical");
     let severe = found.iter().filter(is_severe).count();
     if severe == 0 {
@@ -118,7 +122,7 @@ fn describe(finding: &Finding) -> Record {
         _: finding.level => column("LEVEL");
         _: finding.time => column("TIME");
         _: finding.leaf => column("LEAF");
-        _: finding.party => column("ABOUT");
+        _: finding.party => column("ABOUT"), names;
         _: finding.title => column("TITLE");
     }
 }

@@ -151,9 +151,14 @@ fn malformed(why: &str) -> Failure {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
+    use clap::Parser as _;
+    use mintmark_cli_common::output::Output;
     use mintmark_identity::entropy::SeededEntropy;
+    use mintmark_runtime::host::Host;
 
     use super::*;
+    use crate::args::{Cli, Command};
+    use crate::command::grant::GrantCommand;
 
     fn grants(text: &str) -> Result<Vec<Grant>, String> {
         let file: File = toml::from_str(text).map_err(|e| e.to_string())?;
@@ -191,6 +196,25 @@ mod tests {
         assert_eq!(review, 1_000 + 90 * 86_400);
         assert!(auditor.scope.is_whole_trust_domain());
         assert_ne!(tenant.id, auditor.id);
+    }
+
+    #[tokio::test]
+    async fn the_reason_becomes_the_basis_unless_one_is_given() {
+        for (flags, basis) in [
+            ("", ""),
+            ("--reason a", "a"),
+            ("--basis b", "b"),
+            ("--reason a --basis b", "b"),
+        ] {
+            let line = format!("grant create --who a:b --role admin {flags}");
+            let cli = Cli::try_parse_from(["mintmark"].into_iter().chain(line.split_whitespace()))
+                .unwrap();
+            let Command::Grant(GrantCommand::Create(args)) = cli.command else {
+                panic!("{line}");
+            };
+            let context = Context::new(Host::os(), Output::new(cli.global.output), cli.global.args);
+            assert_eq!(args.into_grants(&context).unwrap()[0].basis, basis);
+        }
     }
 
     #[test]

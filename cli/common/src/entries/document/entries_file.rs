@@ -14,7 +14,7 @@ use super::EntryDocument;
 use crate::entries::syntax_errors;
 use crate::entries::yaml_mistakes::find_yaml_mistake;
 
-/// The entries in a file, or in one of its documents.
+/// The entries in a file, or in one document of a multi-document file.
 struct Entries(Vec<EntryDocument>);
 
 impl<'de> Deserialize<'de> for Entries {
@@ -23,7 +23,8 @@ impl<'de> Deserialize<'de> for Entries {
     }
 }
 
-/// Picks the shape from the first key, so that errors describe the entry instead of reporting that no shape matched.
+/// Detects the format from the first key, so that errors point to the problem in the entry instead of reporting that no
+/// format matched.
 struct EntriesVisitor;
 
 impl<'de> Visitor<'de> for EntriesVisitor {
@@ -33,7 +34,7 @@ impl<'de> Visitor<'de> for EntriesVisitor {
         f.write_str("an entry, a list of entries, or a list under `entries`")
     }
 
-    /// Accepts an empty document, such as a trailing one.
+    /// Accepts an empty document, for example at the end of a file.
     fn visit_unit<E: serde::de::Error>(self) -> Result<Entries, E> {
         Ok(Entries(Vec::new()))
     }
@@ -127,8 +128,8 @@ pub fn parse_entries(name: &str, text: &str) -> Result<Vec<EntryDocument>, Failu
     Ok(entries)
 }
 
-/// Scales the parser's limits, whose defaults suit configuration files, to the text that is already in memory. The
-/// limits on alias expansion are unchanged.
+/// Scales the parser's limits to the length of the input, which is already in memory. The defaults are sized for
+/// configuration files. The limits on alias expansion are unchanged.
 pub fn for_length(length: usize) -> serde_saphyr::Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {

@@ -1,4 +1,5 @@
-//! The selectors of an entry, written as text (`unix:uid:1000`) or objects (`{type, value}`), singly or in a list.
+//! Entry selectors, written as strings (`unix:uid:1000`) or objects (`{type, value}`). Either a single selector or a
+//! list is accepted.
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::selector::Selector;
@@ -64,7 +65,7 @@ impl<'de> Deserialize<'de> for SelectorDocument {
     }
 }
 
-/// Reports the easily overlooked space that makes YAML parse a selector as an object.
+/// Reports an error if a stray space, which is easy to miss, causes YAML to parse a selector as an object.
 struct SelectorVisitor;
 
 impl<'de> Visitor<'de> for SelectorVisitor {

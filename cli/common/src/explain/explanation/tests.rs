@@ -169,3 +169,15 @@ fn an_unused_shared_entry_is_not_reported_as_missing_its_svid() {
         assert!(!text.contains("no SVID"), "{text}");
     }
 }
+
+#[test]
+fn the_verdict_says_when_the_server_stopped_early() {
+    for truncated in [false, true] {
+        let response = cluster::ExplainEntriesResponse {
+            matches: Vec::new(),
+            truncated,
+        };
+        let verdict = Explanation::for_any_machine(&[], &response).verdict;
+        assert_eq!(verdict.contains("10,000 entries"), truncated, "{verdict}");
+    }
+}

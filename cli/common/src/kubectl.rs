@@ -36,7 +36,7 @@ impl Kubectl {
     /// Runs `kubectl get` and parses its JSON output.
     pub async fn get<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, Failure> {
         let failed = |why: String| {
-            let what = "kubectl cannot ask the cluster";
+            let what = "kubectl failed to query the cluster";
             Failure::new("MM-3022", Exit::Unavailable, what).with_reason(why)
         };
         let mut command = self.command();

@@ -1,0 +1,140 @@
+//! Counts issued SVIDs per time interval. The cost is independent of the number of events outside the intervals.
+
+use std::iter::from_fn;
+use std::ops::Range;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mintmark_events::query::LeafQuery;
+use mintmark_proto::mintmark::audit::v1::Leaf;
+use mintmark_state::DECISION_DENIED;
+
+use super::segment::LeafOffset;
+use super::terms::SearchTerm;
+use super::{CandidateRun, FoundLeaf, READS_MAX, SearchError, SearchIndex, runs};
+
+/// Erased events retain their action and decision, so they are still counted.
+const ISSUE_ACTIONS: [&str; 3] = ["x509.issue", "jwt.issue", "wit.issue"];
+/// Up to this many issuances are read completely.
+const EXACT_MAX: u64 = 8_192;
+/// Approximate size of the sample otherwise. It is smaller, because each event needs a read of its own.
+const SAMPLE_SIZE: u64 = 2_048;
+
+/// Some or all of an interval's issuances.
+#[derive(Debug)]
+pub struct IssuanceSample {
+    issuances: Vec<Leaf>,
+    /// Number of issuances in the interval.
+    total: u64,
+}
+
+impl IssuanceSample {
+    /// Returns true if the sample contains every issuance.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.issuances.len() as u64 == self.total
+    }
+
+    /// Estimates how many issuances in the whole interval match a filter, by extrapolating from the sample.
+    pub fn estimate(&self, filter: impl Fn(&Leaf) -> bool) -> u64 {
+        let found = self.issuances.iter().filter(|leaf| filter(leaf)).count() as u64;
+        let scaled = found.saturating_mul(self.total);
+        scaled.checked_div(self.issuances.len() as u64).unwrap_or(0)
+    }
+}
+
+impl SearchIndex {
+    /// Counts the issuances between each pair of consecutive timestamps, using only the index.
+    ///
+    /// # Errors
+    /// If the index is not ready, or cannot be read.
+    pub async fn count_issuances(&self, times_ms: &[i64]) -> Result<Vec<u64>, SearchError> {
+        let intervals = self.intervals(times_ms).await?;
+        self.visit_issuances(&intervals, |_| {}).await
+    }
+
+    /// Reads the issuances between each pair of consecutive timestamps, or a uniform sample if there are too many. This
+    /// serves callers who may see only some events, which the index cannot distinguish.
+    ///
+    /// # Errors
+    /// If the index is not ready, or the log cannot be read.
+    pub async fn sample_issuances(
+        &self,
+        times_ms: &[i64],
+    ) -> Result<Vec<IssuanceSample>, SearchError> {
+        let intervals = self.intervals(times_ms).await?;
+        let counts = self.visit_issuances(&intervals, |_| {}).await?;
+        let threshold = match counts.iter().sum() {
+            ..=EXACT_MAX => u64::MAX,
+            total => u64::MAX / total * SAMPLE_SIZE,
+        };
+        let mut chosen = Vec::new();
+        let choose = |indexes: &[u64]| {
+            // Fibonacci hashing spreads the sample evenly, and does not lock onto a periodic pattern as a stride would.
+            let is_chosen = |index: &&u64| index.wrapping_mul(0x9E37_79B9_7F4A_7C15) <= threshold;
+            chosen.extend(indexes.iter().filter(is_chosen).copied());
+        };
+        self.visit_issuances(&intervals, choose).await?;
+        chosen.sort_unstable();
+        // Reading the gaps between sampled events would read most of the log.
+        let runs: Vec<CandidateRun> = match threshold {
+            u64::MAX => runs(chosen),
+            _ => chosen
+                .into_iter()
+                .flat_map(|index| runs(vec![index]))
+                .collect(),
+        };
+        let any = &LeafQuery::default();
+        let reads = stream::iter(runs).map(|run| self.fitting(run, any));
+        let read: Vec<FoundLeaf> = reads.buffered(READS_MAX).try_concat().await?;
+        let mut leaves = read.into_iter().map(|found| found.leaf).peekable();
+        let sample = |(events, total): (&Range<u64>, u64)| IssuanceSample {
+            issuances: from_fn(|| leaves.next_if(|leaf| leaf.index < events.end)).collect(),
+            total,
+        };
+        Ok(intervals.iter().zip(counts).map(sample).collect())
+    }
+
+    /// Passes the indexes of the intervals' issuances to `visit` in batches, and returns their number per interval.
+    async fn visit_issuances(
+        &self,
+        intervals: &[Range<u64>],
+        mut visit: impl FnMut(&[u64]) + Send,
+    ) -> Result<Vec<u64>, SearchError> {
+        let (Some(first), Some(last)) = (intervals.first(), intervals.last()) else {
+            return Ok(Vec::new());
+        };
+        let mut counts = vec![0_u64; intervals.len()];
+        for segment in self.segments(&(first.start..last.end)) {
+            let start = segment.saturating_mul(self.leaves_per_segment.into());
+            let denials = SearchTerm::from_action(DECISION_DENIED);
+            let mut denied = self.with(segment, denials).await?;
+            denied.sort_unstable();
+            for action in ISSUE_ACTIONS {
+                let mut offsets = self.with(segment, SearchTerm::from_action(action)).await?;
+                offsets.sort_unstable();
+                offsets.dedup();
+                offsets.retain(|offset| denied.binary_search(offset).is_err());
+                let index = |offset: LeafOffset| start.saturating_add(offset.into());
+                let issued: Vec<u64> = offsets.into_iter().map(index).collect();
+                let before = |end: u64| issued.partition_point(|index| *index < end);
+                for (count, events) in counts.iter_mut().zip(intervals) {
+                    let within = issued.get(before(events.start)..before(events.end));
+                    let within = within.unwrap_or_default();
+                    *count = count.saturating_add(within.len() as u64);
+                    visit(within);
+                }
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Converts ascending timestamps to the ranges of events between them.
+    async fn intervals(&self, times_ms: &[i64]) -> Result<Vec<Range<u64>>, SearchError> {
+        let size = self.caught_up().await?;
+        let bounds = stream::iter(times_ms.to_vec()).map(|time| self.first_leaf_since(time, size));
+        let bounds: Vec<u64> = bounds.buffered(READS_MAX).try_collect().await?;
+        let ends = bounds.iter().skip(1);
+        let pairs = bounds.iter().zip(ends);
+        Ok(pairs.map(|(start, end)| *start..*end).collect())
+    }
+}

@@ -1,0 +1,98 @@
+//! The console's overview and its pages of agents and entries, without a browser.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::disallowed_methods,
+    reason = "tests"
+)]
+
+use std::time::Duration;
+
+use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::ui_page::UiPage;
+use chaos_tests::real_processes::wait;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Fetches a page until it contains `text`.
+fn page_with(ui: &UiPage, path: &str, text: &str) -> String {
+    wait::wait_until(&format!("/{path} shows {text}"), PATIENCE, || {
+        let page = ui.fetch(path);
+        (page.code == 200 && page.body.contains(text)).then_some(page.body)
+    })
+}
+
+/// Returns the first link that starts with `prefix`.
+fn link(page: &str, prefix: &str) -> String {
+    let mut links = page
+        .split("href=\"")
+        .filter_map(|rest| rest.split('"').next());
+    let found = links.find(|link| link.starts_with(prefix));
+    found
+        .unwrap_or_else(|| panic!("no link to {prefix}: {page}"))
+        .replace("&amp;", "&")
+}
+
+#[test]
+fn the_overview_summarizes_the_cluster_and_leads_to_agents_and_entries() {
+    let dev = DevCluster::start(&[]);
+    let (_, entry) = dev.register("shop/web", &["--expires-at", "8h", "--hint", "<b>web</b>"]);
+    let ui = UiPage::open(dev.command(&["ui"]));
+
+    let overview = page_with(&ui, "", "Healthy");
+    assert_eq!(
+        link(&overview, "panel?name=findings"),
+        "panel?name=findings&range="
+    );
+    // A busy machine defers any panel, so each is fetched on its own.
+    for (name, text) in [
+        ("issuance", " SVID"),
+        ("agents", "1</span> attested"),
+        ("servers", "leader"),
+        ("rotation", "Successor due in"),
+        ("findings", "checks passed"),
+        ("approvals", "is waiting for approval"),
+        ("federations", "does not federate"),
+        ("expiring", "/shop/web"),
+    ] {
+        assert!(overview.contains(&format!("<div id=\"{name}\">")), "{name}");
+        page_with(&ui, &format!("panel?name={name}"), text);
+    }
+    page_with(&ui, "panel?name=issuance&range=1h", "<rect");
+    page_with(&ui, "", "checks passed");
+    page_with(&ui, "search?q=quorum", "<h2>Health checks</h2>");
+
+    let agents = page_with(
+        &ui,
+        &link(
+            &page_with(&ui, "panel?name=agents", "attested"),
+            "agents?state=connected",
+        ),
+        "1 agent",
+    );
+    page_with(&ui, "agents?state=missing", "0 agents");
+    let agent_link = link(&agents, "agent?id=");
+    let agent = page_with(&ui, &agent_link, "Entries served");
+    let entry_link = link(&agent, &format!("entry?id={entry}"));
+    let entry = page_with(&ui, &entry_link, "entry.create");
+    assert_eq!(link(&entry, "agent?id="), agent_link);
+    for page in [agent, entry] {
+        assert!(
+            page.contains("&lt;b&gt;web") && !page.contains("<b>"),
+            "{page}"
+        );
+    }
+    assert_eq!(
+        link(&ui.fetch("entry?id=gone").body, "changes?"),
+        "changes?about=gone"
+    );
+    for path in [
+        "agent",
+        "agent?id=spiffe://example.org/spire/agent/none",
+        "entry?id=none",
+        "panel?name=none",
+    ] {
+        assert_eq!(ui.fetch(path).code, 404, "{path}");
+    }
+}

@@ -1,0 +1,341 @@
+//! The agent list, the agent detail page, and the agent summary on the overview page.
+
+use maud::{Markup, html};
+use mintmark_client::consistency::Consistency;
+use mintmark_client::failure::{Exit, Failure};
+use mintmark_html::chart::share_bar;
+use mintmark_html::components::Tone;
+use mintmark_html::relative_time::format_relative_time;
+use mintmark_html::table::{Cell, Table};
+use mintmark_html::text::{LengthLimit, count, format_number};
+use mintmark_identity::clock::Timestamp;
+use mintmark_proto::mintmark::cluster::v1::{
+    AgentSight, AgentState, FindAgentsRequest, FindAgentsResponse, FindEntriesRequest, FoundAgent,
+};
+use mintmark_proto::mintmark::state::v1::AttestedNode;
+use tonic::transport::Channel;
+
+use super::changes::recent_events;
+use super::cluster::{cluster_client, explain_old_server};
+use super::entry::{RECENT_EVENTS_MAX, entry_table, related_tables, selector_list};
+use super::operator::OperatorConnection;
+use super::page_content::{Field, PageContent, Query, agent_url, page_url, short_id};
+
+/// Page size for the agent list and for an agent's entry list.
+const PAGE_SIZE: i32 = 50;
+/// Number of missing agents that the overview names.
+const MISSING_MAX: i32 = 3;
+const STATES: [(AgentState, &str, Tone); 5] = [
+    (AgentState::Connected, "connected", Tone::Good),
+    (AgentState::Missing, "missing", Tone::Warn),
+    (AgentState::Polling, "polling", Tone::Neutral),
+    (AgentState::Expired, "expired", Tone::Bad),
+    (AgentState::Banned, "banned", Tone::Neutral),
+];
+const STATE_NAMES: [&str; 5] = [
+    STATES[0].1,
+    STATES[1].1,
+    STATES[2].1,
+    STATES[3].1,
+    STATES[4].1,
+];
+
+pub const FIELDS: &[Field] = &[
+    Field::text(
+        "text",
+        "Filter",
+        "Node name, host, agent ID, selector or version",
+    ),
+    Field::choice("state", "State", &STATE_NAMES),
+];
+
+async fn find_agents(
+    channel: &Channel,
+    consistency: Consistency,
+    request: FindAgentsRequest,
+) -> Result<FindAgentsResponse, Failure> {
+    let mut client = cluster_client(channel);
+    consistency
+        .send_request("list the agents", request, |request| {
+            client.find_agents(request)
+        })
+        .await
+        .map_err(explain_old_server)
+}
+
+/// Returns the number of agents in each of [`STATES`].
+fn counts(found: &FindAgentsResponse) -> [u64; 5] {
+    let counts = found.counts.unwrap_or_default();
+    [
+        counts.connected,
+        counts.missing,
+        counts.polling,
+        counts.expired,
+        counts.banned,
+    ]
+}
+
+/// Warns that agents of unreachable servers count as missing.
+fn caveat(found: &FindAgentsResponse) -> String {
+    match found.silent_servers.as_slice() {
+        [] => String::new(),
+        _ if found.counts.unwrap_or_default().missing == 0 => String::new(),
+        servers => format!(
+            "Missing agents may be connected to {}, which did not respond.",
+            servers.join(", ")
+        ),
+    }
+}
+
+pub async fn render_summary(channel: &Channel, now: Timestamp) -> Result<Markup, Failure> {
+    let request = FindAgentsRequest {
+        state: AgentState::Missing.into(),
+        page_size: MISSING_MAX,
+        ..FindAgentsRequest::default()
+    };
+    let found = find_agents(channel, Consistency::Local, request).await?;
+    let (counts, caveat) = (counts(&found), caveat(&found));
+    let shares: Vec<_> = counts
+        .into_iter()
+        .zip(STATES.map(|(.., tone)| tone))
+        .collect();
+    let total = counts.into_iter().fold(0, u64::saturating_add);
+    Ok(html! {
+        div.lead {
+            p { span.figure { (format_number(total)) } " attested" }
+            (share_bar(&shares))
+            ul.states {
+                @for ((state, name, tone), number) in STATES.into_iter().zip(counts) {
+                    @if number > 0 || matches!(state, AgentState::Connected | AgentState::Missing) {
+                        li.between {
+                            a class=(tone.class()) href={ "agents?state=" (name) } { (name) }
+                            strong { (format_number(number)) }
+                        }
+                    }
+                    @if state == AgentState::Missing {
+                        @for sight in found.agents.iter().filter_map(|agent| agent.sight.as_ref()) {
+                            li.between.named {
+                                a href=(agent_url(&sight.agent_id)) { bdi { (LengthLimit::Name.truncate(&agent_name(sight))) } }
+                                @if sight.last_seen_ms != 0 {
+                                    small { "seen " (format_relative_time(Timestamp::from_unix_millis(sight.last_seen_ms), now)) }
+                                }
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        @if !caveat.is_empty() { p.foot { (caveat) } }
+    })
+}
+
+pub async fn list_agents(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    query: &Query,
+) -> Result<PageContent, Failure> {
+    let (text, state) = (query.get("text"), query.get("state"));
+    let selected = STATES.iter().position(|(_, name, _)| *name == state);
+    let request = FindAgentsRequest {
+        text: text.to_owned(),
+        state: selected
+            .map_or(AgentState::Unspecified, |index| STATES[index].0)
+            .into(),
+        page_size: PAGE_SIZE,
+        page_token: query.get("page").to_owned(),
+        ..FindAgentsRequest::default()
+    };
+    let found = find_agents(channel, connection.consistency, request).await?;
+    let counts = counts(&found);
+    let total = selected.map_or_else(
+        || counts.into_iter().fold(0, u64::saturating_add),
+        |index| counts[index],
+    );
+    let token = found.next_page_token.as_str();
+    let next = page_url(
+        "agents",
+        &[("text", text), ("state", state), ("page", token)],
+    );
+    Ok(PageContent {
+        badge: Some(Cell::badge(
+            count(format_number(total), "agent"),
+            Tone::Neutral,
+        )),
+        summary: caveat(&found),
+        tables: vec![table("", &found.agents)],
+        links: Vec::from_iter((!token.is_empty()).then_some(("Next page", next))),
+        command: connection.command(&["agent", "list"]),
+        ..PageContent::default()
+    })
+}
+
+/// Lists the first agents that match the words of `text`, or are in the state that it names.
+pub async fn agent_table(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    text: &str,
+    limit: i32,
+) -> Result<Table, Failure> {
+    let state = STATES
+        .into_iter()
+        .find(|(_, name, _)| name.eq_ignore_ascii_case(text.trim()));
+    let (text, state) = state.map_or((text, AgentState::Unspecified), |(state, ..)| ("", state));
+    let request = FindAgentsRequest {
+        text: text.to_owned(),
+        state: state.into(),
+        page_size: limit,
+        ..FindAgentsRequest::default()
+    };
+    let found = find_agents(channel, connection.consistency, request).await?;
+    Ok(table("Agents", &found.agents))
+}
+
+fn table(heading: &'static str, agents: &[FoundAgent]) -> Table {
+    let row = |agent: &FoundAgent| {
+        let (node, sight) = (agent.node.as_ref()?, agent.sight.as_ref()?);
+        Some(vec![
+            agent_link(sight),
+            state_badge(agent),
+            last_seen(sight),
+            node.attestation_type.as_str().into(),
+            Cell::optional_time(node.svid_not_after_ms),
+            node.agent_version.as_str().into(),
+        ])
+    };
+    Table {
+        heading,
+        columns: vec![
+            "Agent",
+            "State",
+            "Last seen",
+            "Attestation",
+            "SVID expires",
+            "Version",
+        ],
+        rows: agents.iter().filter_map(row).collect(),
+        empty_message: "No agent visible to you matches.",
+    }
+}
+
+pub async fn show_agent(
+    connection: &OperatorConnection,
+    channel: &Channel,
+    query: &Query,
+) -> Result<PageContent, Failure> {
+    let (id, consistency) = (query.get("id").trim(), connection.consistency);
+    let not_found = || {
+        Failure::new(
+            "MM-3010",
+            Exit::NotFound,
+            format!("no agent visible to you has the ID {id:?}"),
+        )
+        .with_next_step("the audit log shows whether the agent was deleted")
+    };
+    if id.is_empty() {
+        return Err(not_found());
+    }
+    let request = FindAgentsRequest {
+        agent_id: id.to_owned(),
+        ..FindAgentsRequest::default()
+    };
+    let served = FindEntriesRequest {
+        agent_id: id.to_owned(),
+        page_size: PAGE_SIZE,
+        page_token: query.get("page").to_owned(),
+        ..FindEntriesRequest::default()
+    };
+    let mut client = cluster_client(channel);
+    let (found, served, events) = tokio::join!(
+        find_agents(channel, consistency, request),
+        consistency.send_request("find entries", served, |request| client
+            .find_entries(request)),
+        Box::pin(recent_events(connection, channel, id, RECENT_EVENTS_MAX)),
+    );
+    let found = found?;
+    let agent = found.agents.first().ok_or_else(not_found)?;
+    let (node, sight) = agent
+        .node
+        .as_ref()
+        .zip(agent.sight.as_ref())
+        .ok_or_else(not_found)?;
+    let mut links = vec![(
+        "All audit events",
+        page_url("changes", &[("about", id), ("issued", "yes")]),
+    )];
+    let token = served.as_ref().map_or("", |served| &served.next_page_token);
+    if !token.is_empty() {
+        links.push((
+            "More entries",
+            page_url("agent", &[("id", id), ("page", token)]),
+        ));
+    }
+    let served = served.map(|served| {
+        entry_table(
+            "Entries served",
+            &served.entries,
+            "This agent serves no entry visible to you.",
+        )
+    });
+    Ok(PageContent {
+        title: agent_name(sight),
+        badge: Some(state_badge(agent)),
+        summary: if agent.state() == AgentState::Missing {
+            caveat(&found)
+        } else {
+            String::new()
+        },
+        facts: facts(node, sight),
+        panels: related_tables([served, events], connection.now()),
+        links,
+        command: connection.command(&["agent", "show", id]),
+        ..PageContent::default()
+    })
+}
+
+fn facts(node: &AttestedNode, sight: &AgentSight) -> Vec<(&'static str, Cell)> {
+    let namesakes = sight
+        .namesakes
+        .iter()
+        .map(|other| short_id(&other.agent_id));
+    vec![
+        ("Agent ID", Cell::code(&node.agent_id)),
+        ("Node names", Cell::list(sight.names.clone())),
+        (
+            "Shares a name with",
+            Cell::list(namesakes.collect()).needs_attention_if(true),
+        ),
+        ("Host (self-reported)", sight.host.as_str().into()),
+        ("Last seen", last_seen(sight)),
+        ("Attestation", node.attestation_type.as_str().into()),
+        ("Attested", Cell::optional_time(node.attested_at_ms)),
+        ("Selectors", selector_list(&node.selectors)),
+        ("SVID expires", Cell::optional_time(node.svid_not_after_ms)),
+        ("Version", node.agent_version.as_str().into()),
+    ]
+}
+
+/// Returns the first node name, falling back to the agent's ID.
+fn agent_name(sight: &AgentSight) -> String {
+    short_id(sight.names.first().unwrap_or(&sight.agent_id))
+}
+
+pub fn agent_link(sight: &AgentSight) -> Cell {
+    Cell::from(agent_name(sight))
+        .with_link(agent_url(&sight.agent_id))
+        .with_note(&sight.host)
+}
+
+pub fn last_seen(sight: &AgentSight) -> Cell {
+    match sight.connected {
+        true => "now".into(),
+        false => Cell::optional_time(sight.last_seen_ms),
+    }
+}
+
+fn state_badge(agent: &FoundAgent) -> Cell {
+    let known = STATES
+        .into_iter()
+        .find(|(state, ..)| *state == agent.state());
+    let (_, name, tone) = known.unwrap_or((AgentState::Unspecified, "unknown", Tone::Neutral));
+    Cell::badge(name, tone)
+}
