@@ -1,4 +1,4 @@
-//! client.rs: talks to one server, and to nobody else.
+//! client.rs: connects to a server and verifies its SPIFFE ID.
 #![allow(clippy::print_stdout, reason = "an example")]
 
 use anyhow::Context;

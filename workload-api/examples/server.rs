@@ -1,4 +1,4 @@
-//! server.rs: greets one client, and admits nobody else.
+//! server.rs: accepts connections only from one SPIFFE ID.
 #![allow(clippy::disallowed_methods, reason = "an example")]
 
 use anyhow::Context;

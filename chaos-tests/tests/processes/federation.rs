@@ -207,7 +207,7 @@ fn a_dropped_key_is_reported_until_the_partner_corrects_its_bundle() {
         found["fix"]
             .as_str()
             .unwrap()
-            .contains("accept partner.test --bundle FILE")
+            .contains("create partner.test --bundle FILE")
     );
     assert_eq!(accept(authority("good"))["state"], "ok");
     assert_eq!(finding(&ours, "federation-keys"), None);

@@ -168,6 +168,14 @@ fn a_frozen_non_voter_is_reported_at_once_and_holds_up_a_rotation_until_it_is_re
 fn a_surviving_non_voter_is_stopped_before_a_voter_recovers_the_cluster() {
     let mut cluster = init_cluster::start_cluster(&[VOTER]);
     join(&mut cluster, "edge", &["--non-voter"]);
+    // Recovery probes the API, which a new server serves only after the voter has committed its SVID.
+    let addresses = of_members(&cluster, "api_address");
+    let address = addresses[1].as_str().unwrap();
+    let handshake = format!("openssl s_client -connect {address} </dev/null 2>&1 || true");
+    wait::wait_until("the non-voter serves its API", WAIT_MAX, || {
+        let shown = machine(&cluster, "edge").runs(&handshake);
+        shown.contains("BEGIN CERTIFICATE").then_some(())
+    });
     cluster.stop(VOTER);
     let recover = "mintmark cluster recover --config server.toml --accept-lost-denials";
     let refused = machine(&cluster, VOTER).fails(recover);

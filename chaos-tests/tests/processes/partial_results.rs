@@ -97,8 +97,11 @@ fn partner_bundle(dev: &DevCluster) {
         let file = write(dev, "partner", content);
         format!("federation accept partner.test --bundle {file}")
     };
-    let document = stdout(dev, &["bundle", "show", "--format", "spiffe"]);
-    let pem = stdout(dev, &["bundle", "show"]);
+    let own = stdout(dev, &["bundle", "show", "--format", "spiffe"]);
+    assert!(warning(dev, &accept(&own)).contains("an authority of spiffe://example.test"));
+    let partner = DevCluster::start(&["--trust-domain", "partner.test"]);
+    let document = stdout(&partner, &["bundle", "show", "--format", "spiffe"]);
+    let pem = stdout(&partner, &["bundle", "show"]);
     let with_unknown_key = document.replacen('[', r#"[{"use":"sig"},"#, 1);
     assert!(warning(dev, &accept(&with_unknown_key)).contains("keys[0]"));
     assert!(warning(dev, &accept(&pem)).contains("no JWT authorities"));

@@ -31,7 +31,7 @@ screen, keys = b'', os.fsencode(sys.argv[1])
 while child.poll() is None or select.select([ours], [], [], 0)[0]:
     if select.select([ours], [], [], 0.02)[0]:
         screen += os.read(ours, 4096)
-    while keys and b'not shown' in screen:
+    while keys and b'input is hidden' in screen:
         keys = keys[os.write(ours, keys):]
 tty.setraw(theirs, tty.TCSANOW)
 assert not select.select([theirs], [], [], 0)[0]

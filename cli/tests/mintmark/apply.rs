@@ -553,7 +553,7 @@ fn a_dry_run_warns_and_refuses_as_the_real_run_does() {
     let empty = "audit list --since 2026-01-31 --until 2026-01-31";
     cluster.refuses(0, empty, "the period is empty");
     cluster.run(0, "audit list --until 0");
-    cluster.refuses(0, "audit list --limit 1", "more than 1 events match");
+    cluster.refuses(0, "audit list --limit 1", "more events match");
     cluster.write(
         "entries.yaml",
         format!("entries:\n{}", entry("dated", ", expires_at: 21000131")),
@@ -584,6 +584,8 @@ fn a_dry_run_refuses_every_kind_of_change_that_the_real_run_refuses() {
     }
     assert_eq!(predicted, failures("apply -f config --context ci"));
 
+    // The real run has replaced the policy.
+    cluster.run(0, "policy set frozen.rego");
     let spire = r#"[{"trust_domain": "other.test", "bundle_endpoint_url": "https://127.0.0.1:1", "https_web": {}}]"#;
     cluster.write("spire.json", spire);
     for flag in [" --dry-run", ""] {

@@ -33,6 +33,6 @@ mod tests {
         let bytes = leaf.encode_to_vec();
         assert_eq!(read_leaf_at(7, &bytes).unwrap(), leaf);
         let refused = read_leaf_at(8, &bytes).unwrap_err().to_string();
-        assert!(refused.contains("event 7"), "{refused}");
+        assert!(refused.contains("index 7"), "{refused}");
     }
 }

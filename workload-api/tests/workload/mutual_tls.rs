@@ -62,7 +62,8 @@ async fn a_client_says_who_answered_in_place_of_the_server_that_it_wants() {
     let tls = source.mutual_tls(AllowedPeers::only(domain.spiffe_id("/web")));
     let error = tls.connect(clients.local_addr()).await.unwrap_err();
     let said = error.to_string();
-    let expected = "answers as spiffe://example.org/other, but must be spiffe://example.org/web";
+    let expected =
+        "authenticated as spiffe://example.org/other, but must be spiffe://example.org/web";
     assert!(said.ends_with(expected), "{said}");
 }
 

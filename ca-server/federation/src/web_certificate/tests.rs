@@ -62,7 +62,7 @@ fn fed_18_19_a_certificate_that_clients_refuse_is_noticed_and_the_last_one_stays
     assert!(load().is_err());
     assert!(Arc::ptr_eq(&good, &shown(&certificate).unwrap()));
     write_pair(&*disk, "other.test", true);
-    assert!(load().unwrap_err().contains("not for ca.test"));
+    assert!(load().unwrap_err().contains("not valid for ca.test"));
     let other = shown(&certificate).unwrap();
     assert!(!Arc::ptr_eq(&good, &other), "it is reloaded");
     write_pair(&*disk, "ca.test", false);

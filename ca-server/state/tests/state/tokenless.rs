@@ -184,7 +184,7 @@ fn replayable_evidence_never_replaces_fresh_evidence() {
         let body = replayable(&cluster, path, key);
         let detail = refuse(&mut cluster, body, Refusal::EvidenceUsed);
         assert!(
-            detail.contains(&format!("evict {}`", spiffe_id_text(VM))),
+            detail.contains(&format!("delete {}`", spiffe_id_text(VM))),
             "{detail}"
         );
     }

@@ -33,7 +33,7 @@ fn a_directory_refuses_flags_that_differ_from_what_made_it_and_stays_as_it_is() 
     for (flag, value, there) in [
         ("--servers", "3", "1"),
         ("--pq", "hybrid", "off"),
-        ("--x509-ttl", "2m", "60s"),
+        ("--x509-svid-ttl", "2m", "60s"),
         ("--ca-ttl", "1h", "86400s"),
     ] {
         let output = dev_in(&directory, &[flag, value]);

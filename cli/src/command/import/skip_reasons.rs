@@ -141,7 +141,7 @@ mod tests {
             (foreign, "not in this cluster's trust domain"),
             (downstream, "nested"),
             (expired, "expired"),
-            (entry("/node/a", "/spire/server", alias), "by join_token"),
+            (entry("/node/a", "/spire/server", alias), "with join_token"),
             (
                 entry("/nodes", "/spire/server", "azure_msi:vm-name:x"),
                 "azure_msi",

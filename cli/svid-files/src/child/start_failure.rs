@@ -98,7 +98,7 @@ mod tests {
             ("./run-tests.sh", NotFound, "check the path"),
             ("./run-tests.sh", ExecutableFileBusy, "#!/bin/sh"),
             ("/", PermissionDenied, "is a directory"),
-            ("make test", NotFound, "around it: make test"),
+            ("make test", NotFound, "around the command: make test"),
         ] {
             let advice = advice(program, kind, &OsDisk);
             assert!(advice.contains(says), "{advice}");
