@@ -108,7 +108,7 @@ fn a_vm_rejoins_after_losing_its_disk_unless_it_is_banned() {
             .env("AWS_EC2_METADATA_DISABLED", "true")
             .output()
             .unwrap();
-        wait_for_log(&cloud, vm, "turns off the EC2 metadata service");
+        wait_for_log(&cloud, vm, "disables the EC2 metadata service");
         assert!(!cloud.agent_log(vm).contains("MM-2021"));
         cloud.lose_disk(vm);
 

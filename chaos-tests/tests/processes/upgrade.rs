@@ -216,11 +216,7 @@ fn format_6_is_used_only_after_the_way_back_to_release_0_3_is_closed() {
     cluster.set_daemon_binary("server-1", new);
     cluster.start("server-1");
     cluster.check_guarantees(&servers);
-    assert!(
-        !cluster
-            .log_of("server-1")
-            .contains("is damaged on this disk")
-    );
+    assert!(!cluster.log_of("server-1").contains("damaged on this disk"));
 }
 
 fn upgrade_under_load(old: &Path, old_format: u32) {
