@@ -17,6 +17,7 @@ use async_stream::try_stream;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use mintmark_consensus::store::StoreError;
 use mintmark_events::query::LeafQuery;
+use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::stored_hash;
@@ -29,7 +30,7 @@ pub use self::index_file::SEARCH_FILE;
 use self::index_file::{IndexFile, LastIndexedLeaf};
 pub use self::issuances::IssuanceSample;
 use self::segment::{LeafOffset, OpenSegment, SegmentSummary};
-use self::terms::{SearchTerm, query_terms};
+use self::terms::{SearchTerm, query_terms, scope_terms};
 use super::tail::{
     CHUNK_BYTES_MAX, CHUNK_LEAVES_MAX, CommittedLeaves, LeavesError, read_when_stored,
 };
@@ -152,7 +153,20 @@ impl SearchIndex {
         query: LeafQuery,
         from_end: bool,
     ) -> impl Stream<Item = Result<FoundLeaf, SearchError>> + Send + use<> {
+        self.find_within(&PermittedScopes::everywhere(), query, from_end)
+    }
+
+    /// Like [`Self::find`], but avoids reading the events of other scopes. This only saves work: the results can include
+    /// such events, so the caller must still check that each one is visible.
+    pub fn find_within(
+        &self,
+        scopes: &PermittedScopes,
+        query: LeafQuery,
+        from_end: bool,
+    ) -> impl Stream<Item = Result<FoundLeaf, SearchError>> + Send + use<> {
         let index = self.clone();
+        // Whether an agent is visible depends on its current node names, which the index does not know.
+        let visible = scope_terms(scopes).map(|terms| [terms, vec![SearchTerm::nodes()]].concat());
         try_stream! {
             let size = index.caught_up().await?;
             let terms = query_terms(&query);
@@ -167,7 +181,9 @@ impl SearchIndex {
                 if !index.may_hold(number, &query) {
                     continue;
                 }
-                let mut runs = runs(index.candidates(number, &terms, &bounds).await?);
+                let mut candidates = index.candidates(number, &terms, &bounds).await?;
+                index.retain_in_scope(number, visible.as_deref(), &mut candidates).await?;
+                let mut runs = runs(candidates);
                 if from_end {
                     runs.reverse();
                 }
@@ -296,6 +312,35 @@ impl SearchIndex {
                 .filter(is_within)
                 .collect(),
         })
+    }
+
+    /// Keeps the leaves of a segment that have one of the prefix terms. Keeps all of them if `prefixes` is `None`, or if
+    /// the segment is not indexed by prefix.
+    async fn retain_in_scope(
+        &self,
+        number: u64,
+        prefixes: Option<&[SearchTerm]>,
+        leaves: &mut Vec<u64>,
+    ) -> Result<(), StoreError> {
+        let Some(prefixes) = prefixes.filter(|_| !leaves.is_empty()) else {
+            return Ok(());
+        };
+        if self
+            .with(number, SearchTerm::prefix_marker())
+            .await?
+            .is_empty()
+        {
+            return Ok(());
+        }
+        let first = number.saturating_mul(self.leaves_per_segment.into());
+        let mut in_scope = Vec::new();
+        for prefix in prefixes {
+            let offsets = self.with(number, *prefix).await?.into_iter();
+            in_scope.extend(offsets.map(|offset| first.saturating_add(offset.into())));
+        }
+        in_scope.sort_unstable();
+        leaves.retain(|leaf| in_scope.binary_search(leaf).is_ok());
+        Ok(())
     }
 
     async fn with(&self, number: u64, term: SearchTerm) -> Result<Vec<LeafOffset>, StoreError> {

@@ -5,11 +5,12 @@ use std::ops::Range;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_events::query::LeafQuery;
+use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
 
 use super::segment::LeafOffset;
-use super::terms::SearchTerm;
+use super::terms::{SearchTerm, scope_terms};
 use super::{CandidateRun, FoundLeaf, READS_MAX, SearchError, SearchIndex, runs};
 
 /// Erased events retain their action and decision, so they are still counted.
@@ -19,11 +20,11 @@ const EXACT_MAX: u64 = 8_192;
 /// Approximate size of the sample otherwise. It is smaller, because each event needs a read of its own.
 const SAMPLE_SIZE: u64 = 2_048;
 
-/// Some or all of an interval's issuances.
+/// Some or all of an interval's issuances in the requested scopes.
 #[derive(Debug)]
 pub struct IssuanceSample {
     issuances: Vec<Leaf>,
-    /// Number of issuances in the interval.
+    /// Number of issuances from which the sample was drawn.
     total: u64,
 }
 
@@ -49,31 +50,38 @@ impl SearchIndex {
     /// If the index is not ready, or cannot be read.
     pub async fn count_issuances(&self, times_ms: &[i64]) -> Result<Vec<u64>, SearchError> {
         let intervals = self.intervals(times_ms).await?;
-        self.visit_issuances(&intervals, |_| {}).await
+        self.visit_issuances(&intervals, None, |_| {}).await
     }
 
-    /// Reads the issuances between each pair of consecutive timestamps, or a uniform sample if there are too many. This
-    /// serves callers who may see only some events, which the index cannot distinguish.
+    /// Reads the scopes' issuances between each pair of consecutive timestamps, or a uniform sample if there are too
+    /// many. They have to be read because visibility also depends on the requesting agent. Other scopes affect neither
+    /// the sample's size nor its weight, so an estimate does not reveal their volume.
     ///
     /// # Errors
     /// If the index is not ready, or the log cannot be read.
     pub async fn sample_issuances(
         &self,
+        scopes: &PermittedScopes,
         times_ms: &[i64],
     ) -> Result<Vec<IssuanceSample>, SearchError> {
         let intervals = self.intervals(times_ms).await?;
-        let counts = self.visit_issuances(&intervals, |_| {}).await?;
+        let prefixes = scope_terms(scopes);
+        let prefixes = prefixes.as_deref();
+        let counts = self.visit_issuances(&intervals, prefixes, |_| {}).await?;
         let threshold = match counts.iter().sum() {
             ..=EXACT_MAX => u64::MAX,
             total => u64::MAX / total * SAMPLE_SIZE,
         };
-        let mut chosen = Vec::new();
+        let (mut chosen, mut hash) = (Vec::new(), 0_u64);
         let choose = |indexes: &[u64]| {
-            // Fibonacci hashing spreads the sample evenly, and does not lock onto a periodic pattern as a stride would.
-            let is_chosen = |index: &&u64| index.wrapping_mul(0x9E37_79B9_7F4A_7C15) <= threshold;
-            chosen.extend(indexes.iter().filter(is_chosen).copied());
+            for index in indexes {
+                // Fibonacci hashing spreads the sample evenly, and does not lock onto a periodic pattern as a stride
+                // would. It hashes the issuance's rank, because its index depends on the events of other scopes.
+                hash = hash.wrapping_add(0x9E37_79B9_7F4A_7C15);
+                chosen.extend((hash <= threshold).then_some(*index));
+            }
         };
-        self.visit_issuances(&intervals, choose).await?;
+        self.visit_issuances(&intervals, prefixes, choose).await?;
         chosen.sort_unstable();
         // Reading the gaps between sampled events would read most of the log.
         let runs: Vec<CandidateRun> = match threshold {
@@ -98,6 +106,7 @@ impl SearchIndex {
     async fn visit_issuances(
         &self,
         intervals: &[Range<u64>],
+        prefixes: Option<&[SearchTerm]>,
         mut visit: impl FnMut(&[u64]) + Send,
     ) -> Result<Vec<u64>, SearchError> {
         let (Some(first), Some(last)) = (intervals.first(), intervals.last()) else {
@@ -115,7 +124,8 @@ impl SearchIndex {
                 offsets.dedup();
                 offsets.retain(|offset| denied.binary_search(offset).is_err());
                 let index = |offset: LeafOffset| start.saturating_add(offset.into());
-                let issued: Vec<u64> = offsets.into_iter().map(index).collect();
+                let mut issued: Vec<u64> = offsets.into_iter().map(index).collect();
+                self.retain_in_scope(segment, prefixes, &mut issued).await?;
                 let before = |end: u64| issued.partition_point(|index| *index < end);
                 for (count, events) in counts.iter_mut().zip(intervals) {
                     let within = issued.get(before(events.start)..before(events.end));

@@ -76,7 +76,7 @@ impl SegmentSummary {
 /// A segment that is still being filled.
 #[derive(Debug, Clone, Default)]
 pub struct OpenSegment {
-    postings: Vec<(SearchTerm, LeafOffset)>,
+    pub(super) postings: Vec<(SearchTerm, LeafOffset)>,
     leaf_count: u32,
     summary: SegmentSummary,
 }
@@ -84,6 +84,9 @@ pub struct OpenSegment {
 impl OpenSegment {
     /// Indexes the next leaves.
     pub fn append_leaves(&mut self, leaves: &[Bytes]) {
+        if self.leaf_count == 0 {
+            self.postings.push((SearchTerm::prefix_marker(), 0));
+        }
         self.index_leaves_at(self.leaf_count.into(), leaves);
         let count = u32::try_from(leaves.len()).unwrap_or(u32::MAX);
         self.leaf_count = self.leaf_count.saturating_add(count);

@@ -4,6 +4,7 @@
 //! so each candidate is still checked against the query.
 
 use mintmark_events::query::{LeafQuery, trim_serial};
+use mintmark_governance::permitted_scopes::PermittedScopes;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_state::DECISION_DENIED;
 use sha2::{Digest as _, Sha256};
@@ -45,6 +46,23 @@ impl SearchTerm {
         Self::hashed(b's', bytes, COMMON_TERM_BUCKETS, NAME_BUCKETS)
     }
 
+    /// Returns the term for all events under a path prefix.
+    fn from_prefix(path: &str) -> Self {
+        Self::hashed(b'p', path.as_bytes(), COMMON_TERM_BUCKETS, NAME_BUCKETS)
+    }
+
+    /// Returns the term that marks a segment as indexed by path prefix. Segments written by release 0.3 lack it.
+    #[must_use]
+    pub fn prefix_marker() -> Self {
+        Self::from_prefix("")
+    }
+
+    /// Returns the term for events about agents and servers, which belong to no scope.
+    #[must_use]
+    pub fn nodes() -> Self {
+        Self::from_prefix(NODE_PREFIX)
+    }
+
     fn hashed(kind: u8, text: &[u8], first: u16, buckets: u16) -> Self {
         let mut hash = Sha256::new();
         hash.update([kind]);
@@ -61,6 +79,34 @@ impl SearchTerm {
 /// Shorter names, such as the actors `local`, `nobody` and `server/3`, are treated as frequent terms. SPIFFE IDs and
 /// generated entry IDs are normally longer.
 const NAME_LENGTH_MIN: usize = 12;
+
+/// Maximum number of path segments in an indexed prefix, which bounds the number of terms per leaf.
+const PREFIX_DEPTH_MAX: usize = 8;
+/// The paths of agents and servers. No scope lies under it, so longer prefixes are not indexed.
+const NODE_PREFIX: &str = "/spire";
+
+/// Returns the indexed prefixes of a path, shortest first.
+fn prefixes(path: &str) -> impl Iterator<Item = &str> {
+    let is_node = path.split('/').nth(1) == NODE_PREFIX.strip_prefix('/');
+    let ends = path.match_indices('/').map(|(at, _)| at);
+    let ends = ends.chain([path.len()]).filter(|end| *end > 0);
+    let depth = if is_node { 1 } else { PREFIX_DEPTH_MAX };
+    ends.take(depth).filter_map(|end| path.get(..end))
+}
+
+/// Returns the path of a SPIFFE ID, or `None` for any other text.
+fn spiffe_path(id: &str) -> Option<&str> {
+    let rest = id.strip_prefix("spiffe://")?;
+    rest.get(rest.find('/')?..)
+}
+
+/// Returns terms of which every event in the scopes has at least one, or `None` if the scopes include everything.
+#[must_use]
+pub fn scope_terms(scopes: &PermittedScopes) -> Option<Vec<SearchTerm>> {
+    let paths = scopes.scopes().iter();
+    let longest = paths.filter_map(|scope| prefixes(scope.as_str()).last());
+    (!scopes.is_everywhere()).then(|| longest.map(SearchTerm::from_prefix).collect())
+}
 
 /// Returns the term shared by all actions with the same prefix before the first dot.
 fn action_family_term(action: &str) -> SearchTerm {
@@ -91,6 +137,16 @@ pub fn leaf_search_terms(leaf: &Leaf) -> Vec<SearchTerm> {
     }
     let names = names.into_iter().filter(|name| !name.is_empty());
     terms.extend(names.map(SearchTerm::from_subject));
+    // These are the fields from which `ScopedState::can_see_leaf` determines an event's scope.
+    let paths = [
+        spiffe_path(&leaf.subject),
+        leaf.entry
+            .as_ref()
+            .and_then(|entry| spiffe_path(&entry.spiffe_id)),
+        leaf.grant.as_ref().map(|grant| grant.scope.as_str()),
+    ];
+    let paths = paths.into_iter().flatten();
+    terms.extend(paths.flat_map(prefixes).map(SearchTerm::from_prefix));
     terms.sort_unstable();
     terms.dedup();
     terms

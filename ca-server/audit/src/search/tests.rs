@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use mintmark_governance::permitted_scopes::ScopedRoles;
+use mintmark_governance::role::{OperatorRole, Permission, ScopedRole};
 use mintmark_identity::entropy::{Entropy, SeededEntropy, draw_u64};
 use mintmark_proto::mintmark::audit::v1::{EntryChange, Issuance, SearchRequest};
 use mintmark_runtime::testing::disk::{DiskOperation, SimDisk};
@@ -160,7 +162,10 @@ async fn issuances_are_counted_per_interval_without_denials() {
         };
         let wanted: Vec<u64> = times.windows(2).map(count).collect();
         assert_eq!(index.count_issuances(&times).await.unwrap(), wanted);
-        let samples = index.sample_issuances(&times).await.unwrap();
+        let samples = index
+            .sample_issuances(&PermittedScopes::everywhere(), &times)
+            .await
+            .unwrap();
         let sampled: Vec<u64> = samples.iter().map(|one| one.estimate(|_| true)).collect();
         assert_eq!(sampled, wanted, "a small log is read completely");
     }
@@ -185,7 +190,11 @@ async fn counting_issuances_reads_a_bounded_number_of_events() {
     let times = [0, 6_000, 12_000];
     assert_eq!(index.count_issuances(&times).await.unwrap(), [6_000; 2]);
     assert!(log.take_read_count() < 50);
-    for sample in index.sample_issuances(&times).await.unwrap() {
+    for sample in index
+        .sample_issuances(&PermittedScopes::everywhere(), &times)
+        .await
+        .unwrap()
+    {
         let estimate = sample.estimate(|leaf| leaf.subject == "1");
         assert!(
             !sample.is_complete() && estimate.abs_diff(3_000) < 100,
@@ -195,29 +204,91 @@ async fn counting_issuances_reads_a_bounded_number_of_events() {
     assert!(log.take_read_count() < 2_200);
 }
 
+fn tenant_of(paths: &[&str]) -> PermittedScopes {
+    let roles = paths.iter().map(|path| ScopedRole {
+        role: OperatorRole::Tenant,
+        scope: path.parse().unwrap(),
+    });
+    roles.collect::<ScopedRoles>().scopes_for(Permission::Read)
+}
+
+fn event(index: u64, action: &str, path: &str) -> Leaf {
+    Leaf {
+        version: 1,
+        index,
+        time_ms: 1,
+        action: action.to_owned(),
+        subject: format!("spiffe://example.org{path}"),
+        ..Leaf::default()
+    }
+}
+
+async fn found_within(index: &SearchIndex, paths: &[&str]) -> Vec<u64> {
+    let found = index.find_within(&tenant_of(paths), LeafQuery::default(), false);
+    let indexes = found.map_ok(|found| found.leaf.index);
+    indexes.try_collect().await.unwrap()
+}
+
 #[tokio::test]
-async fn other_events_do_not_turn_a_count_into_an_estimate() {
+async fn other_scopes_affect_neither_the_count_nor_the_reads_of_a_tenant() {
     let (disk, log) = (SimDisk::new(1), FakeLog::new(0));
-    for index in 0..12_000 {
-        let action = if index < 5 {
-            "x509.issue"
-        } else {
-            "entry.create"
-        };
-        log.append_leaf(&Leaf {
-            version: 1,
-            index,
-            time_ms: 1,
-            action: action.to_owned(),
-            ..Leaf::default()
+    for index in 0..20_000 {
+        log.append_leaf(&match index % 4_000 {
+            7 => event(index, "x509.issue", "/acme/web"),
+            8..2_000 => event(index, "entry.create", "/zeta/web"),
+            _ => event(index, "x509.issue", "/acme2/web"),
         });
     }
-    let (index, mut updater) = open(&disk, &log, LEAVES_PER_SEGMENT).await;
+    let (index, mut updater) = open(&disk, &log, 8_192).await;
     updater.catch_up().await.unwrap();
     log.take_read_count();
-    let samples = index.sample_issuances(&[1, 2]).await.unwrap();
-    assert!(samples[0].is_complete() && log.take_read_count() < 50);
+    let scopes = tenant_of(&["/acme"]);
+    let samples = index.sample_issuances(&scopes, &[1, 2]).await.unwrap();
+    assert!(samples[0].is_complete());
     assert_eq!(samples[0].estimate(|_| true), 5);
+    let own = [7, 4_007, 8_007, 12_007, 16_007];
+    assert_eq!(found_within(&index, &["/acme"]).await, own);
+    assert!(log.take_read_count() < 60);
+}
+
+#[tokio::test]
+async fn a_scoped_search_finds_every_event_that_may_be_visible() {
+    let (disk, log) = (SimDisk::new(1), FakeLog::new(0));
+    let deep = "/a/b/c/d/e/f/g/h/i/j";
+    let change = EntryChange {
+        spiffe_id: "spiffe://example.org/acme/db".to_owned(),
+        ..EntryChange::default()
+    };
+    let mut leaves = [
+        event(0, "x509.issue", "/acme"),
+        event(1, "entry.create", ""),
+        event(2, "grant.create", ""),
+        event(3, "agent.attest", "/spire/agent/one"),
+        event(4, "x509.issue", deep),
+        event(5, "x509.issue", "/zeta/acme"),
+    ];
+    leaves[1].entry = Some(change);
+    leaves[2].grant.get_or_insert_default().scope = "/acme/db".to_owned();
+    for leaf in &leaves {
+        log.append_leaf(leaf);
+    }
+    let (index, mut updater) = open(&disk, &log, WIDTH).await;
+    updater.catch_up().await.unwrap();
+    assert_eq!(found_within(&index, &["/acme"]).await, [0, 1, 2, 3]);
+    assert_eq!(
+        found_within(&index, &["/acme/db", deep]).await,
+        [1, 2, 3, 4]
+    );
+    assert_eq!(found_within(&index, &["/"]).await, [0, 1, 2, 3, 4, 5]);
+
+    // A segment of release 0.3 has no prefix terms, so none of its events can be ruled out.
+    let marker = SearchTerm::prefix_marker();
+    index
+        .indexed()
+        .open
+        .postings
+        .retain(|(term, _)| *term != marker);
+    assert_eq!(found_within(&index, &["/acme"]).await, [0, 1, 2, 3, 4, 5]);
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use mintmark_access::{Caller, Permit};
 use mintmark_audit::search::SearchIndex;
+use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 
 use crate::request::RequestGuard;
@@ -30,11 +31,12 @@ pub(super) async fn count_issuances(
         .collect();
     let mut response = wire::CountIssuancesResponse::default();
     let consensus = &guard.consensus;
-    if consensus.read(|state| permit.view(state).is_unrestricted()) {
+    let scopes = consensus.read(|state| permit.permitted_scopes(state, Permission::Read));
+    if scopes.is_everywhere() {
         response.counts = index.count_issuances(&times).await?;
         return Ok(response);
     }
-    let samples = index.sample_issuances(&times).await?;
+    let samples = index.sample_issuances(&scopes, &times).await?;
     response.estimated = samples.iter().any(|one| !one.is_complete());
     response.counts = guard
         .scan_step(caller, |state| {
