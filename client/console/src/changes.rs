@@ -1,17 +1,13 @@
 //! The audit log page, and tables of audit events on other pages.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::Failure;
 use mintmark_html::table::{Cell, Table};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
-use mintmark_proto::mintmark::signin::v1::ListNamesRequest;
-use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_state::DECISION_DENIED;
@@ -20,7 +16,7 @@ use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::event_filter::{ACTOR_LABELS, Directory, command_arguments};
-use super::operator::OperatorConnection;
+use super::operator::{OperatorConnection, OperatorNames, operator_name};
 use super::page_content::{Field, PageContent, Query, event_url, page_url, short_id, subject_url};
 
 /// Number of events per page.
@@ -41,9 +37,6 @@ pub const FIELDS: &[Field] = &[
     Field::checkbox("issued", "Include issuance"),
 ];
 
-/// Operators' names by operator ID.
-pub type OperatorNames = BTreeMap<String, String>;
-
 /// Events that match a filter, newest first.
 #[derive(Debug)]
 pub struct Events {
@@ -61,8 +54,10 @@ impl Events {
         query: &Query,
         limit: usize,
     ) -> Result<Self, Failure> {
-        let (trust_domain, operators) =
-            tokio::join!(fetch_trust_domain(channel), operator_names(channel));
+        let (trust_domain, operators) = tokio::join!(
+            fetch_trust_domain(channel),
+            connection.operator_names(channel)
+        );
         let directory = Directory {
             trust_domain: trust_domain?,
             operators,
@@ -207,12 +202,6 @@ pub async fn run_search(
     Ok(leaves)
 }
 
-/// Looks up an operator's name by SPIFFE ID or operator ID.
-fn operator_name<'a>(id: &str, names: &'a OperatorNames) -> Option<&'a String> {
-    let operator = SpiffeId::parse(id).ok().and_then(|id| id.operator());
-    names.get(&operator.map_or_else(|| id.to_owned(), |id| id.to_string()))
-}
-
 /// Names an event's subject, and links to its page.
 pub fn subject_cell(leaf: &Leaf, names: &OperatorNames) -> Cell {
     let identity = leaf.entry.as_ref().map(|entry| &entry.spiffe_id);
@@ -238,16 +227,10 @@ pub fn actor_cell(actor: &str, names: &OperatorNames) -> Cell {
     Cell::from(name).with_link(page_url("changes", &[("actor", actor), ("issued", "yes")]))
 }
 
-/// Fetches the operators' names. The result is empty if the caller lacks permission to view them.
-pub async fn operator_names(channel: &Channel) -> OperatorNames {
-    let mut client = SignInClient::new(channel.clone());
-    let listed = client.list_names(ListNamesRequest {}).await;
-    let names = listed.map_or_else(|_| Default::default(), |listed| listed.into_inner().names);
-    names.into_iter().collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

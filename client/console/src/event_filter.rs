@@ -12,7 +12,7 @@ use mintmark_proto::mintmark::audit::v1::SearchRequest;
 use mintmark_state::DECISION_DENIED;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial};
 
-use super::changes::OperatorNames;
+use super::operator::OperatorNames;
 use super::page_content::Query;
 
 /// Display labels for actors that are not identities.
@@ -308,6 +308,11 @@ mod tests {
         ] {
             let failure = commands(&query).unwrap_err();
             assert!(failure.message().contains(text), "{failure}");
+            // The error index's default advice is written for a daemon's responses.
+            assert!(
+                !failure.next_step().unwrap().contains("daemon"),
+                "{failure}"
+            );
         }
     }
 }

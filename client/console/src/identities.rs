@@ -18,10 +18,10 @@ use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;
 
 use super::agents::agent_link;
-use super::changes::{OperatorNames, actor_cell, operator_names, recent_events};
+use super::changes::{actor_cell, recent_events};
 use super::cluster::cluster_client;
 use super::entry::{RECENT_EVENTS_MAX, entry_table, selector_list};
-use super::operator::OperatorConnection;
+use super::operator::{OperatorConnection, OperatorNames};
 use super::page_content::{
     Field, PageContent, Query, entry_url, event_url, page_url, short_id, subject_url,
 };
@@ -112,7 +112,7 @@ pub async fn show_identity(
         Box::pin(recent_events(connection, channel, id, RECENT_EVENTS_MAX)),
     );
     let (registered, held) = (registered?.matches, held?);
-    let holders = Holders::look_up(&registered, &held, channel).await;
+    let holders = Holders::look_up(&registered, &held, connection, channel).await;
     Ok(PageContent {
         title: short_id(id),
         badge: Some(Cell::badge("identity", Tone::Neutral)),
@@ -131,7 +131,7 @@ pub async fn show_identity(
                 heading: "Current holders",
                 columns: vec!["Holder", "Expires", "Kind", "Event"],
                 rows: held.iter().map(|leaf| holders.svid_row(leaf)).collect(),
-                empty_message: "This identity has no valid SVID.",
+                empty_message: "No valid SVID of this identity is visible to you.",
             },
             events?,
         ],
@@ -191,7 +191,12 @@ struct Holders {
 }
 
 impl Holders {
-    async fn look_up(registered: &[Match], held: &[Leaf], channel: &Channel) -> Self {
+    async fn look_up(
+        registered: &[Match],
+        held: &[Leaf],
+        connection: &OperatorConnection,
+        channel: &Channel,
+    ) -> Self {
         let serving = registered.iter().filter_map(|one| one.agents.first());
         let all: BTreeSet<&String> = serving.chain(held.iter().map(holder)).collect();
         let (agents, others): (Vec<String>, Vec<String>) = all
@@ -202,7 +207,7 @@ impl Holders {
             agents: fetch_agent_presence(channel, agents).await,
             operators: match others.is_empty() {
                 true => OperatorNames::new(),
-                false => operator_names(channel).await,
+                false => connection.operator_names(channel).await,
             },
         }
     }

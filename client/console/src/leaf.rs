@@ -18,8 +18,8 @@ use mintmark_verifier::server::audit_client;
 use serde_json::Value;
 use tonic::transport::Channel;
 
-use super::changes::{OperatorNames, actor_cell, operator_names, subject_cell};
-use super::operator::OperatorConnection;
+use super::changes::{actor_cell, subject_cell};
+use super::operator::{OperatorConnection, OperatorNames};
 use super::page_content::{
     PageContent, Query, agent_url, entry_url, page_url, short_id, subject_url,
 };
@@ -33,7 +33,7 @@ pub async fn show_leaf(
     let number = query.event_index()?;
     let (bytes, names) = tokio::join!(
         read_leaf(connection, channel, number),
-        operator_names(channel)
+        connection.operator_names(channel)
     );
     let bytes = bytes?;
     let leaf = read_leaf_at(number, &bytes)?;

@@ -24,6 +24,7 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
     a_port_that_is_taken_is_refused(&dev, &page);
     a_pod_is_explained_with_its_own_selectors(&dev, &page);
     the_audit_log_is_filtered_and_linked(&dev, &page);
+    search_finds_the_details_that_pages_show(&dev, &page);
 
     let domain = dev.endpoints().trust_domain;
     let own = dev.endpoints().workload_spiffe_id;
@@ -33,7 +34,7 @@ fn the_page_answers_questions_to_the_browser_that_was_let_in() {
         ("expiring", "/hostile-0"),
         ("identities?text=HOSTILE-1", "/hostile-1"),
         (process.as_str(), "Matching identities"),
-        ("why?subject=k8s:ns:none", "no entry matches"),
+        ("why?subject=k8s:ns:none", "No entry matches"),
         ("why?subject=/shop/web", "/shop/web</bdi>"),
         ("search?q=hostile", "/hostile-1"),
         ("changes?about=", "entry.create"),
@@ -166,7 +167,12 @@ fn the_audit_log_is_filtered_and_linked(dev: &DevCluster, page: &UiPage) {
     ] {
         assert!(shows_creation(filter), "{filter}");
     }
-    for filter in ["&actor=nobody", "&until=1h", "&since=2999-01-01"] {
+    for filter in [
+        "&actor=nobody",
+        "&until=1h",
+        "&until=1970-01-01",
+        "&since=2999-01-01",
+    ] {
         assert!(!shows_creation(filter), "{filter}");
     }
 
@@ -193,6 +199,27 @@ fn the_audit_log_is_filtered_and_linked(dev: &DevCluster, page: &UiPage) {
     ] {
         assert_shows(page, &format!("search?q={text}"), &found);
     }
+}
+
+fn search_finds_the_details_that_pages_show(dev: &DevCluster, page: &UiPage) {
+    let (_, stored) = dev.register("stored", &["--store-svid"]);
+    assert_shows(
+        page,
+        "search?q=store+SVID",
+        &[&format!("entry?id={stored}")],
+    );
+
+    let file = dev.directory().join("value");
+    std::fs::write(&file, "value").unwrap();
+    dev.json(&[
+        "secret",
+        "create",
+        "db-password",
+        "--file",
+        file.to_str().unwrap(),
+    ]);
+    dev.json(&["secret", "allow", "db-password", &stored]);
+    assert_shows(page, "search?q=db-password", &["secret.allow"]);
 }
 
 fn only_its_browser_is_answered(page: &UiPage) {
@@ -236,14 +263,13 @@ fn a_port_that_is_taken_is_refused(dev: &DevCluster, page: &UiPage) {
     assert!(said.contains("MM-3640"), "{said}");
 }
 
-#[test]
-fn a_tenant_sees_the_own_scope_on_the_page() {
-    let (dev, far) = (DevCluster::start(&[]), RemoteUser::create());
+/// Registers entries in `/acme` and `/other`, and signs in as a tenant of `/acme`. Returns the grant's selector.
+fn sign_in_as_tenant(dev: &DevCluster, far: &RemoteUser) -> String {
     dev.register("acme/web", &["--expires-at", "8h"]);
     dev.register("other/web", &["--expires-at", "8h"]);
     dev.json(&["cluster", "finish-upgrade"]);
     dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
-    let line = invitation_arguments(&dev, "prod");
+    let line = invitation_arguments(dev, "prod");
     far.json(&line.iter().map(String::as_str).collect::<Vec<_>>());
     let file = far.home().join("acme.key");
     let file = file.to_str().unwrap();
@@ -276,7 +302,14 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
     ];
     dev.json(&[&["entry", "create"][..], &entry].concat());
     far.json(&["login", "--api-key-file", file]);
+    who.to_owned()
+}
 
+#[test]
+fn a_tenant_sees_the_own_scope_on_the_page() {
+    let (dev, far) = (DevCluster::start(&[]), RemoteUser::create());
+    let who = sign_in_as_tenant(&dev, &far);
+    let domain = dev.endpoints().trust_domain;
     let page = UiPage::open(far.command(&["ui"]));
     for path in [
         "expiring",
@@ -308,10 +341,18 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
     let agent = link(&admin.fetch("agents").body, "agent?");
     assert_eq!(page.fetch(&agent).code, 404);
     assert_shows(&page, "agents", &["0 agents"]);
-    let no_svids = ">0</span> in the last";
-    assert_shows(&page, "panel?name=issuance", &[no_svids]);
+    let one_svid = "<p><span class=\"figure\">1</span> in the last";
+    for path in ["acme/minted", "other/minted"] {
+        dev.json(&[
+            "x509",
+            "mint",
+            "--spiffe-id",
+            &format!("spiffe://{domain}/{path}"),
+        ]);
+    }
+    assert_shows(&page, "panel?name=issuance", &[one_svid]);
     let all = assert_shows(&admin, "panel?name=issuance", &["</span> in the last"]);
-    assert!(!all.contains(no_svids), "{all}");
+    assert!(!all.contains(one_svid), "{all}");
     for path in [
         "",
         "search?q=/other/web",
@@ -326,5 +367,44 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
     let signed_in = ["operator.sign-in", "acme</bdi>"];
     assert_shows(&admin, "changes?about=acme", &signed_in);
     assert_shows(&admin, "search?q=acme", &signed_in);
-    assert_shows(&admin, "search?q=tenant", &["grant.create"]);
+    for text in ["tenant", &who] {
+        assert_shows(&admin, &format!("search?q={text}"), &["grant.create"]);
+    }
+
+    browsing_causes_no_denials(&dev, &page);
+    a_deleted_agent_leads_to_its_events(&dev, &admin, &agent);
+}
+
+/// Follows every menu item, and a link to each kind of detail page.
+fn browsing_causes_no_denials(dev: &DevCluster, page: &UiPage) {
+    let events = page.fetch("changes?issued=yes").body;
+    let (menu, _) = events.split_once("</aside>").unwrap();
+    let menu = menu.split("<a href=\"").skip(1);
+    let menu = menu.filter_map(|rest| rest.split('"').next());
+    let mut paths: Vec<String> = menu.map(|path| path.replace("./", "")).collect();
+    assert!(paths.contains(&"approvals".to_owned()), "{paths:?}");
+    paths.extend([link(&events, "leaf?"), link(&events, "identity?")]);
+    paths.push(link(&page.fetch("identities").body, "entry?"));
+    for path in paths {
+        let answer = page.fetch(&path);
+        assert_eq!(answer.code, 200, "{path}: {}", answer.body);
+    }
+    let denials = || {
+        let listed = dev.run(&["audit", "list", "--denied", "-o", "json"]);
+        String::from_utf8(listed.stdout).unwrap()
+    };
+    // Denials are recorded asynchronously, so wait for a deliberate one and check that it is the only one.
+    assert_eq!(page.fetch("authorities").code, 403);
+    let recorded = wait::wait_until("the denial is recorded", PATIENCE, || {
+        Some(denials()).filter(|listed| listed.contains("ListAuthorities"))
+    });
+    assert_eq!(recorded.matches("out_of_role").count(), 1, "{recorded}");
+}
+
+fn a_deleted_agent_leads_to_its_events(dev: &DevCluster, page: &UiPage, agent: &str) {
+    let agents = dev.json(&["agent", "list"]);
+    dev.json(&["agent", "delete", agents[0]["id"].as_str().unwrap()]);
+    let gone = page.fetch(agent);
+    assert_eq!(gone.code, 404, "{}", gone.body);
+    assert_shows(page, &link(&gone.body, "changes?"), &["agent.evict"]);
 }
