@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Turns the Markdown files of this repository into the sources of a book, for `.ci/site`.
 
-    pages.py write BOOK [REPOSITORY]    the files as they are, a list of contents, and links that lead out of the book to REPOSITORY
-    pages.py check SITE                 fails if a link in the finished site leads nowhere
+    pages.py write BOOK [REPOSITORY]    copies the files, adds a table of contents, and points links outside the book to REPOSITORY
+    pages.py check SITE                 fails if the built site has a broken link
 """
 
 import html.parser
@@ -14,7 +14,7 @@ import sys
 import urllib.parse
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-# The parts of the book, and what is in them. A page is in the first that fits.
+# The parts of the book and their contents. Each page belongs to the first part that matches.
 PARTS = {
     "": r"README\.md",
     "Start": r"docs/(quickstart|glossary)\.md|docs/guides/first-cluster\.md",
@@ -52,7 +52,7 @@ def pages():
 
 
 def rewritten(text, page, inside, repository):
-    """The text with links that lead out of the book changed into links to the repository, whose address is in the commands, too."""
+    """Rewrites links that leave the book to point to the repository, and inserts the repository's URL into commands."""
 
     def change(found):
         image, label, target = found.groups()
@@ -62,13 +62,13 @@ def rewritten(text, page, inside, repository):
             return f"{image}[{label}]({target})"
         path = os.path.normpath(page.parent / address)
         if path in inside:
-            # The book knows a folder's README as its index.
+            # The book renders a directory's README as its index page.
             address = re.sub(r"README\.md$", "index.md", address)
             return f"{image}[{label}]({address}{'#' * bool(anchor)}{anchor})"
         if not repository:
             return label if not image else ""
         if path.startswith("../../"):
-            # As on the forge: beside the sources are its own pages.
+            # As on the forge, these paths lead to the repository's own pages rather than to source files.
             return f"{image}[{label}]({repository}/{path[6:]})"
         kind = "tree" if (ROOT / path).is_dir() else "blob"
         return f"{image}[{label}]({repository}/{kind}/HEAD/{path}{'#' * bool(anchor)}{anchor})"
@@ -93,7 +93,7 @@ def write(book, repository=""):
 
 
 class Page(html.parser.HTMLParser):
-    """The links of a page, and the places in it."""
+    """The links and anchors of a page."""
 
     def __init__(self, text):
         super().__init__()

@@ -1,13 +1,13 @@
 #!/bin/sh
-# Installs mintmark for the current user, from the address of a folder with a release:
+# Installs mintmark for the current user, from the URL of a release directory:
 #
 #     sh install.sh BASE-URL KEY
 #
-# KEY is the public key of Mintmark's maintainers: a text that begins with RW, or a file that contains it. Take it from where
-# you trust it, such as the repository of the sources, and never from BASE-URL. Without the key nothing is installed.
-# The program goes to ~/.local/bin, or to the folder that $MINTMARK_BIN names.
+# KEY is the public key of Mintmark's maintainers: a string that starts with RW, or a file that contains it. Obtain it from a
+# trusted source, such as the source repository, and never from BASE-URL. Nothing is installed without the key.
+# The binary is installed in ~/.local/bin, or in $MINTMARK_BIN if that is set.
 #
-# It needs curl or wget, and minisign or OpenSSL 3 to check the signature.
+# Requires curl or wget, and minisign or OpenSSL 3 to verify the signature.
 set -eu
 # With CDPATH, `cd` prints its target and may choose another directory.
 unset CDPATH
@@ -37,18 +37,18 @@ fetch() {
   elif has wget; then
     wget -q -O "$1" "$base/$1"
   else
-    stop 'there is neither curl nor wget: install one of them'
+    stop 'neither curl nor wget was found: install one of them'
   fi || stop "cannot get $base/$1: check the address, then try again"
 }
 
-# Ends with a code other than 0 if SHA256SUMS is not what the owner of the key signed. A signature of minisign is one by
-# Ed25519 over the BLAKE2 hash of a file, so OpenSSL can check it, too.
+# Fails unless SHA256SUMS has a valid signature from the key. A minisign signature is an Ed25519 signature over the file's
+# BLAKE2 hash, so OpenSSL can also verify it.
 signature_is_right() {
   if has minisign; then
     minisign -V -q -P "$key" -m SHA256SUMS
     return
   fi
-  # Both begin with a kind and a number of the key: 10 bytes.
+  # Both start with a 10-byte header: the algorithm and the key ID.
   printf '%s\n' "$key" | openssl base64 -d -A >key
   sed -n 2p SHA256SUMS.minisig | openssl base64 -d -A >signature
   [ "$(head -c 2 signature)" = ED ] && [ "$(wc -c <signature)" = 74 ] || return 1
@@ -64,17 +64,17 @@ base=${base%/}
 [ ! -f "$key" ] || key=$(cat "$key")
 key=$(printf '%s' "$key" | tr -d '\r' | sed -n 's/.*\(RW[A-Za-z0-9+/]\{54\}\).*/\1/p')
 [ -n "$key" ] || stop 'the public key of the maintainers is missing, so the signature cannot be checked.' \
-  'Give it as the second argument: a text that begins with RW, or a file with it.' \
-  "Take it from the repository of Mintmark's sources, not from $base"
+  'Pass it as the second argument: a string that starts with RW, or a file that contains it.' \
+  "Obtain it from Mintmark's source repository, not from $base"
 
 case $(uname -s)-$(uname -m) in
   Linux-x86_64) architecture=x86_64 ;;
   Linux-aarch64 | Linux-arm64) architecture=aarch64 ;;
-  Darwin-*) stop 'this script installs the program for Linux.' 'For the client on macOS, see docs/guides/client.md in the sources' ;;
-  *) stop "there is no program for $(uname -s) on $(uname -m): build it from the sources" ;;
+  Darwin-*) stop 'this script supports only Linux.' 'For the client on macOS, see docs/guides/client.md in the source repository' ;;
+  *) stop "no binary is available for $(uname -s) on $(uname -m): build it from source" ;;
 esac
 has minisign || openssl_can_check ||
-  stop 'nothing here can check the signature: install minisign, or OpenSSL 3 or later'
+  stop 'no tool was found to verify the signature: install minisign, or OpenSSL 3 or later'
 
 bin=${MINTMARK_BIN-}
 if [ -z "$bin" ]; then
@@ -91,8 +91,8 @@ trap 'rm -rf "$work"' EXIT
 
 fetch SHA256SUMS
 fetch SHA256SUMS.minisig
-signature_is_right || stop "the signature of $base/SHA256SUMS is not by this key. Nothing was installed." \
-  'Compare the key with the one in the repository. If it is the right one, somebody changed the release: tell the maintainers'
+signature_is_right || stop "the signature of $base/SHA256SUMS was not made with this key. Nothing was installed." \
+  'Compare the key with the one in the repository. If they match, the release has been tampered with: notify the maintainers'
 archive=mintmark-$architecture.tar.gz
 grep " $archive\$" SHA256SUMS >expected || stop "this release has no $archive"
 fetch "$archive"
@@ -100,7 +100,7 @@ sha256sum -c expected >/dev/null 2>&1 ||
   stop "$base/$archive is incomplete or was changed. Nothing was installed: try again"
 tar -xzf "$archive"
 
-# Each is replaced atomically, even while it runs. Releases before 0.4 have no PKCS#11 helper.
+# Each binary is replaced atomically, even while it runs. Releases before 0.4 have no PKCS#11 helper.
 for program in mintmark-pkcs11 mintmark; do
   [ -e "$program" ] || continue
   cp "$program" "$bin/.$program.new"
@@ -110,10 +110,10 @@ done
 "$bin/mintmark" version
 found=$(command -v mintmark) || found=
 next=$bin/mintmark
-# shellcheck disable=SC3013 # dash, bash and busybox all have -ef, which sees through symbolic links.
+# shellcheck disable=SC3013 # dash, bash and busybox all have -ef, which follows symbolic links.
 if [ -z "$found" ]; then
   echo
-  echo "Your shell does not find it yet:  export PATH=\"$bin:\$PATH\""
+  echo "It is not on your PATH yet:  export PATH=\"$bin:\$PATH\""
 elif [ "$found" -ef "$bin/mintmark" ]; then
   next=mintmark
 else

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: mintmark
-description: Short-lived SPIFFE identities for programs
+description: Short-lived SPIFFE identities for workloads
 type: application
 version: 0.4.0
 appVersion: 0.4.0

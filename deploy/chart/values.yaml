@@ -1,10 +1,10 @@
-# Name of the trust domain, such as example.org. It is fixed once the first server has started.
+# Name of the trust domain, such as example.org. It cannot be changed after the first server has started.
 trustDomain: ""
 
 # Name of this cluster in agent IDs, `k8s_psat:cluster` selectors and `.ClusterName`. Choose it before you install.
 clusterName: kubernetes
 
-# The image, with its registry and tag. The chart of a release names its own.
+# Container image, including registry and tag. Released charts set this to the release's image.
 image: ""
 
 # Addresses (HOST:PORT) of servers outside this cluster. If set, the chart installs no servers: only agents, and the permissions
@@ -15,20 +15,20 @@ externalServers: []
 externalServersUser: ""
 
 servers:
-  # How many there are: 1, 3 or 5. More join and leave by themselves.
+  # Number of servers: 1, 3 or 5. Servers join and leave automatically when this changes.
   count: 1
   # Size and class of each server's volume, which holds its state and its keys.
   storage: 10Gi
   storageClass: ""
-  # Name of a Secret with the key `kek`, by which servers encrypt their keys: then a copy of a volume is useless without it. If
-  # this is empty, each server keeps such a key on its volume. Choose before you install: a server keeps to what it began with.
+  # Name of a Secret whose `kek` key holds the key-encryption key, so that a copy of a volume is useless without the Secret. If
+  # empty, each server stores its key-encryption key on its volume. Choose before you install: a server keeps its initial choice.
   kekSecret: ""
-  # Name of a ConfigMap whose key `ca.crt` holds more roots in PEM, for an identity provider or witnesses with certificates of
-  # your own authority. The image has the public roots.
+  # Name of a ConfigMap whose `ca.crt` key holds additional root CAs in PEM format, for an identity provider or witnesses that use
+  # a private CA. The image includes the public roots.
   caConfigMap: ""
   # Name of a Secret to mount at /run/credentials/files, for tokens and certificates that `config` refers to.
   filesSecret: ""
-  # For a cloud's workload identity, with which the servers call a key service or an attestor's API.
+  # Annotations and labels for cloud workload identity, which the servers use to call a key service or an attestor's API.
   serviceAccountAnnotations: {}
   podLabels: {}
   # Name of a Secret with the kubeconfig of each connected cluster, under the cluster's name. It may be created later.
@@ -39,14 +39,14 @@ servers:
   loadBalancer:
     enabled: false
     annotations: {}
-    # Client networks to allow, such as 10.0.0.0/8. If empty: all.
+    # Client networks to allow, such as 10.0.0.0/8. If empty, all are allowed.
     sourceRanges: []
-  # With `istio: ambient`: more DNS names by which ztunnel reaches the servers, such as the load balancer's.
+  # Additional DNS names that ztunnel uses to reach the servers, such as the load balancer's. Applies to `istio: ambient`.
   istioDnsNames: []
-  # More lines for the configuration file of each server.
+  # Additional lines for each server's configuration file.
   config: ""
 
-# Hash of the trust-domain key. Only needed if others have to approve new servers, which then join by token.
+# Hash of the trust-domain key. Required only if new servers need approval, in which case they join with a token.
 trustDomainKey: ""
 
 # Entries and federations from the custom resources of SPIRE's controller manager, such as ClusterSPIFFEID.
@@ -54,46 +54,47 @@ customResources:
   enabled: true
   # Domain of the cluster's services.
   clusterDomain: cluster.local
-  # Only resources with this `className` count. If it is empty: those without one.
+  # Only resources with this `className` are processed. If empty, only resources without a class are processed.
   className: ""
-  # With a `className`: whether resources without one count too.
+  # Whether to also process resources without a class when `className` is set.
   watchClassless: false
   # Names or regular expressions of namespaces whose pods get no entries.
   ignoreNamespaces: [kube-system, kube-public, spire-system]
-  # Whether resources may assign identities that lead to a role or a secret. Anyone who can write such resources can then
-  # obtain them.
+  # Whether resources may assign identities that grant access to a role or a secret. If enabled, anyone who can write these
+  # resources can obtain those identities.
   allowRoles: false
 
-# Certificates that kubelets write into pods as files, without an agent. `auto`: if the cluster has them, from Kubernetes 1.37 on.
+# Pod Certificates, which the kubelet writes into pods as files, without an agent. `auto` enables them if the cluster supports
+# them (Kubernetes 1.37 and later).
 podCertificates:
   enabled: auto
-  # What pods call the signer. Default: TRUST_DOMAIN/spiffe.
+  # Signer name that pods request. Default: TRUST_DOMAIN/spiffe.
   signerName: ""
 
 # Runs an agent on every node.
 agents: true
 
-# More lines for the configuration file of each agent.
+# Additional lines for each agent's configuration file.
 agentConfig: ""
 
-# Agents ask their node's kubelet about pods, and check its certificate with the cluster's own root. Set this to false where
-# kubelets sign their certificates themselves: in kind, in minikube, and by default in clusters that kubeadm made.
+# Agents query their node's kubelet for pods, and verify its certificate against the cluster's root CA. Set this to false if
+# kubelet certificates are self-signed, as in kind, in minikube, and by default in kubeadm clusters.
 verifyKubelet: true
 
-# Provides the identities of an Istio mesh: `sidecar` or `ambient`. See docs/guides/istio.md.
+# Provides identities for an Istio mesh: `sidecar` or `ambient`. See docs/guides/istio.md.
 istio: ""
 
-# Node proxies that get identities for pods, from the socket in the node's folder /run/mintmark/agent/broker:
+# Node proxies that fetch identities on behalf of pods, through the socket in /run/mintmark/agent/broker on the node:
 # - spiffeId: spiffe://example.org/ns/mesh/sa/proxy
 #   workloads: [/ns/shop]
 brokers: []
 
-# Version of the oldest kubelet, such as 1.32. Set it if Helm only renders the chart, as Argo CD has it do: otherwise, Helm asks
+# Version of the oldest kubelet, such as 1.32. Set it if Helm only renders the chart, as with Argo CD. Otherwise, Helm queries
 # the cluster.
 oldestKubelet: ""
 
 # Gives each pod the identity spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICE-ACCOUNT, unless a ClusterSPIFFEID of your own selects
-# it. Releases that were installed without this do not begin with it when they are upgraded.
+# it. Upgrading a release that was installed without this feature does not enable it.
 podIdentities: true
 # A path to insert before /ns in those identities, such as /clusters/east.
 podIdentityPrefix: ""
@@ -104,17 +105,17 @@ serverResources:
 agentResources:
   requests: {cpu: 50m, memory: 64Mi}
 
-# More environment variables of server and agent containers, such as proxy settings. See docs/guides/proxies.md.
+# Additional environment variables for server and agent containers, such as proxy settings. See docs/guides/proxies.md.
 # - {name: HTTPS_PROXY, value: "http://proxy.example.org:3128"}
 serverEnv: []
 agentEnv: []
 
-# More fields of their `spec`: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets.
+# Additional pod `spec` fields: affinity, nodeSelector, tolerations, priorityClassName and imagePullSecrets.
 serverPodSpec: {}
 agentPodSpec: {}
 
-# Name of a Secret with `tls.crt` and `tls.key`: an authority that signs the cluster's own. `tls.crt` ends with the root, and
-# the key is ECDSA in PKCS#8.
+# Name of a Secret with the `tls.crt` and `tls.key` of an upstream CA that signs the cluster's authorities. The chain in `tls.crt`
+# must end with the root, and the key must be an ECDSA key in PKCS#8 format.
 upstreamSecret: ""
 # Instead of `upstreamSecret`: a cert-manager issuer that signs the cluster's authorities.
 upstreamCertManager:
@@ -124,25 +125,25 @@ upstreamCertManager:
   # Name of a ConfigMap whose key `ca.crt` holds the root CA of the issuer.
   rootsConfigMap: ""
 
-# Public keys that `mintmark backup keygen` made. With one, each server makes a backup every hour.
+# Public keys generated by `mintmark backup keygen`. If any is set, each server creates a backup every hour.
 backupRecipients: []
-# Name of a PersistentVolumeClaim for backups. With more than one server, all nodes have to be able to write to it
-# (ReadWriteMany). Without one, backups are on the volume that they should replace.
+# Name of a PersistentVolumeClaim for backups. With more than one server, it must be writable from all nodes (ReadWriteMany).
+# If empty, backups are stored on the same volume as the data that they protect.
 backupClaim: ""
 
-# Creates monitors, alerts and a dashboard for the Prometheus operator and Grafana. Prometheus may look only for objects with
+# Creates monitors, alerts and a dashboard for the Prometheus operator and Grafana. Prometheus may select only objects with
 # certain labels, such as `release: prometheus`.
 monitoring: false
 monitoringLabels: {}
 
-# What pods call the volume with their socket: `csi: {driver: csi.spiffe.io, readOnly: true}`. Without a name, agents have only
-# the socket that pods share through `hostPath`.
+# Name of the CSI driver that provides each pod's socket: `csi: {driver: csi.spiffe.io, readOnly: true}`. If empty, agents serve
+# only the socket that pods share through `hostPath`.
 csiDriver: csi.spiffe.io
 
-# Where kubelets keep their files, if not in the usual place. k0s has /var/lib/k0s/kubelet, and MicroK8s
+# The kubelet's root directory. Change it for k0s, which uses /var/lib/k0s/kubelet, and for MicroK8s, which uses
 # /var/snap/microk8s/common/var/lib/kubelet.
 kubeletDir: /var/lib/kubelet
 
-# Where nodes enforce SELinux: an image with `chcon`, such as registry.access.redhat.com/ubi9/ubi-minimal. It lets pods open the
-# folder of the socket that they share. Pods with a socket of their own do not need it.
+# For nodes that enforce SELinux: an image that contains `chcon`, such as registry.access.redhat.com/ubi9/ubi-minimal. It is used
+# to give pods access to the shared socket's directory. Pods with a dedicated socket do not need it.
 selinuxImage: ""

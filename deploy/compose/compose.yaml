@@ -1,4 +1,4 @@
-# Three servers, an agent and a workload on one machine, to try out. From the root of the repository:
+# Three servers, an agent and a workload on one host, for evaluation. Run from the repository root:
 #     podman build -f deploy/container/Containerfile -t localhost/mintmark .
 #     podman build -f deploy/container/Containerfile -t localhost/mintmark-setup --target setup .
 #     podman-compose -f deploy/compose/compose.yaml up -d
@@ -22,7 +22,7 @@ services:
     command: [server, run, --config, /etc/mintmark/ca1.toml]
     volumes: ["./ca1.toml:/etc/mintmark/ca1.toml:ro", "ca1:/var/lib/mintmark"]
 
-  # Waits for the first server, gives the others tokens to join with, and registers the workload.
+  # Waits for the first server, creates join tokens for the others, and registers the workload.
   setup:
     <<: *mintmark
     image: localhost/mintmark-setup
@@ -39,7 +39,7 @@ services:
     command: [server, run, --config, /etc/mintmark/ca3.toml]
     volumes: ["config:/etc/mintmark:ro", "ca3:/var/lib/mintmark"]
 
-  # It recognises users of other containers. To recognise programs as well, it needs root, SYS_PTRACE and DAC_READ_SEARCH.
+  # The agent attests workloads in other containers by user. To attest executables too, it needs root, SYS_PTRACE and DAC_READ_SEARCH.
   agent:
     <<: *joined
     command: [agent, run, --config, /etc/mintmark/agent.toml]

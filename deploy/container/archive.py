@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Writes an archive with a container image for one or more architectures, in the format of the Open Container Initiative.
+"""Writes an OCI archive with a container image for one or more architectures.
 
     archive.py ARCHIVE NAME:TAG ROOTS ARCHITECTURE=PROGRAM…
 
-ROOTS are the certificates of public authorities, in PEM. The image is that of the Containerfile, but needs no container engine.
-SOURCE_DATE_EPOCH is the time of all files, so that equal programs give equal archives.
+ROOTS is a PEM file of public root CAs. The image matches the Containerfile's, but is built without a container engine.
+SOURCE_DATE_EPOCH sets all file timestamps, so that identical binaries produce identical archives.
 """
 
 import gzip
@@ -19,13 +19,13 @@ import time
 
 EPOCH = int(os.environ["SOURCE_DATE_EPOCH"])
 USER = 65532
-# Volumes that are mounted here take over the owner.
+# Volumes mounted on these directories inherit their owner.
 STATE = ["etc/mintmark", "run/mintmark", "var/lib/mintmark"]
 IMAGE = "application/vnd.oci.image"
 
 
 def add(archive, path, content=None, mode=0o755, owner=0):
-    """A file, or a folder if there is no content."""
+    """Adds a file, or a directory if there is no content."""
     entry = tarfile.TarInfo(path)
     entry.type = tarfile.DIRTYPE if content is None else tarfile.REGTYPE
     entry.size, entry.mode, entry.mtime = len(content or b""), mode, EPOCH
@@ -49,7 +49,7 @@ def write(archive_path, name, roots, programs):
         add(archive, "oci-layout", b'{"imageLayoutVersion":"1.0.0"}', mode=0o644)
 
         def blob(kind, content):
-            """Stores something under its hash; returns how others refer to it."""
+            """Stores a blob under its digest, and returns its descriptor."""
             if not isinstance(content, bytes):
                 content = json.dumps(content, separators=(",", ":")).encode()
             digest = hashlib.sha256(content).hexdigest()

@@ -1,4 +1,4 @@
-title: Somebody got the role admin
+title: Admin role granted
 name: admin_granted
 id: dc7e29da-5467-56a5-8133-4b55cd47d00d
 status: stable
@@ -12,11 +12,11 @@ detection:
 fields: [subject]
 level: medium
 ---
-title: Somebody is an admin for ever
+title: Admin role granted without expiry
 name: admin_without_end
 id: 4af4ca16-4ab5-5efe-a1a6-17903d19639d
 status: stable
-description: The grant has neither an end nor a date for its review. The first grant of a cluster never has.
+description: The grant has neither an expiry nor a review date. This is always true of a cluster's first grant.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:

@@ -1,4 +1,4 @@
-title: Over a hundred requests of one caller refused within a minute
+title: Over 100 requests from one caller denied within a minute
 name: many_refused_requests
 id: 0d3f7ca0-4f7a-5e02-aa91-c7dd1234d0d7
 status: stable
@@ -11,7 +11,7 @@ detection:
 fields: [subject, action]
 level: high
 ---
-title: An agent was denied an SVID
+title: Agent denied an SVID
 name: denied_issuance
 id: f7afa7b8-c991-5644-8a0e-2cd046ca9b15
 status: stable
@@ -24,7 +24,7 @@ detection:
 fields: [actor]
 level: low
 ---
-title: An agent was denied a hundred SVIDs within a minute
+title: Agent denied 100 SVIDs within a minute
 name: agent_denied_often
 id: 2017ecab-a79f-5047-8f3b-11ad86112e2c
 status: stable

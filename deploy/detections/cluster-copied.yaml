@@ -1,8 +1,8 @@
-title: Somebody made a backup by hand
+title: Manual backup created
 name: cluster_copied
 id: cad3ca75-7594-5210-8e82-5c350f2cf7e9
 status: stable
-description: A backup holds all keys of the cluster, for whoever has the key of the backup.
+description: Anyone with the backup key can extract all of the cluster's keys from a backup.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:

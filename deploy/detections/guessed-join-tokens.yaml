@@ -1,4 +1,4 @@
-title: Somebody tries join tokens
+title: Repeated attempts with unknown join tokens
 name: guessed_join_tokens
 id: e6635f59-e6e7-538b-9b83-ce8c7eb1cdd6
 status: stable

@@ -1,4 +1,4 @@
-title: A certificate was issued for an entry
+title: Certificate issued for an entry
 name: issued_identity
 id: e4c282f1-af1a-55ea-a666-9f2839133bdf
 status: stable
@@ -12,11 +12,11 @@ detection:
 fields: [subject]
 level: informational
 ---
-title: An identity appears on 50 machines within an hour
+title: Identity issued on 50 nodes within an hour
 name: identity_on_many_machines
 id: 7a713327-0fd4-5410-9508-aa115808865e
 status: stable
-description: Expect this when a large service starts.
+description: This is expected when a large service starts.
 correlation:
   type: value_count
   rules: [issued_identity]

@@ -1,4 +1,4 @@
-title: An agent got a certificate for a workload
+title: Workload certificate issued to an agent
 name: issued_certificate
 id: 6d8041ec-4019-53d6-b74f-48bd23a8b0da
 status: stable
@@ -12,11 +12,11 @@ detection:
 fields: [subject]
 level: informational
 ---
-title: One agent gets the same identity again and again
+title: Same identity issued repeatedly to one agent
 name: issuance_burst
 id: fd44770f-244f-500d-9a3b-b59340dd4b2d
 status: stable
-description: An agent renews a certificate after half of its life.
+description: An agent normally renews a certificate after half of its TTL.
 correlation:
   type: event_count
   rules: [issued_certificate]

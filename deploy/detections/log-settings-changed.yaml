@@ -1,8 +1,8 @@
-title: Settings of the cluster or the witnesses of its log were changed
+title: Cluster settings or audit log witnesses changed
 name: log_settings_changed
 id: abf30138-5825-5f9d-b044-d36323fb80fe
 status: stable
-description: They say how long the log keeps what it tells, and who watches it.
+description: These settings control the audit log's retention period and which witnesses monitor it.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:

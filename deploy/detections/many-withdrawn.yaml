@@ -1,4 +1,4 @@
-title: Something was withdrawn
+title: Access revoked
 name: withdrawal
 id: 48784b66-e5e9-5a80-8df8-8be301c9f9ae
 status: stable
@@ -13,7 +13,7 @@ detection:
 fields: [actor]
 level: informational
 ---
-title: One caller withdraws fifty things within ten minutes
+title: 50 revocations by one caller within ten minutes
 name: many_withdrawn
 id: 8a2cc742-8b2a-583b-af15-7ace58233b7f
 status: stable

@@ -1,8 +1,8 @@
-title: The cluster has forgotten a part of its past
+title: Cluster state rolled back
 name: past_lost
 id: 64ff8a05-e7d3-5546-aec0-78f8bb51a850
 status: stable
-description: Somebody restored a backup or an old disk.
+description: A backup or an old disk was restored, so part of the cluster's history is lost.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:

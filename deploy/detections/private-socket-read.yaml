@@ -1,8 +1,8 @@
-title: Somebody read data by the private socket of a server
+title: Data read through a server's admin socket
 name: private_socket_read
 id: 8f080288-642b-535b-98a8-547a7faad126
 status: stable
-description: The socket goes around the roles of operators. Expect this when somebody administers on a server.
+description: The admin socket bypasses operator roles. This is expected during local administration on a server.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:

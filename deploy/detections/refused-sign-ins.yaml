@@ -1,8 +1,8 @@
-title: Many sign-ins refused within a minute
+title: Many sign-ins denied within a minute
 name: many_refused_sign_ins
 id: 04aaa174-6c02-5ca7-9771-f3f148a2002d
 status: stable
-description: The log has the first refusal, and once a minute how many more there were.
+description: The audit log records the first denial, and then a count of further denials once a minute.
 logsource: {product: mintmark, service: audit}
 detection:
   selection:
@@ -13,7 +13,7 @@ detection:
 fields: [action]
 level: high
 ---
-title: A sign-in was refused
+title: Sign-in denied
 name: refused_sign_in
 id: c57791b8-2fc2-5a21-9d2b-83108c7f599d
 status: stable
@@ -26,11 +26,11 @@ detection:
 fields: [action]
 level: low
 ---
-title: Sign-ins are refused again and again
+title: Sign-ins denied repeatedly
 name: refused_sign_ins
 id: afafd35c-807b-5daf-b040-b0068d59b000
 status: stable
-description: Somebody may be trying API keys, or tokens of the identity provider.
+description: An attacker may be guessing API keys or identity provider tokens.
 correlation:
   type: event_count
   rules: [refused_sign_in]

@@ -1,4 +1,4 @@
-title: A suspended operator tries to sign in
+title: Sign-in attempt by a suspended operator
 name: suspended_operator_returns
 id: 3dc431a7-5c98-5ae0-83de-eecee8b954a0
 status: stable

@@ -1,4 +1,4 @@
-title: An SVID was minted without an entry
+title: SVID minted without an entry
 name: svid_minted
 id: 8ad6f568-f681-5443-97a5-292059e9d235
 status: stable

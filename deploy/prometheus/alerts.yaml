@@ -1,4 +1,4 @@
-# Alerts for Prometheus, each with what to do next. Scrape the servers of one cluster under one job, and its agents under
+# Alerts for Prometheus, each with remediation steps. Scrape one cluster's servers under one job, and its agents under
 # another, as in prometheus.yaml.
 groups:
   - name: mintmark
@@ -66,7 +66,7 @@ groups:
           summary: "{{ $labels.instance }} is rejecting requests because of `{{ $labels.limit }}`"
           description: "If the callers are legitimate, raise that setting and restart one server at a time."
 
-      # The server that knows of the newest authority is right.
+      # Use the value from the server that has seen the newest authority.
       - alert: MintmarkAuthorityNotRotated
         expr: time() - max by (job, authority) (mintmark_ca_rotation_due_timestamp_seconds) > 600
         labels: {severity: critical}
@@ -148,7 +148,7 @@ groups:
           summary: "The audit log will fill the disk of {{ $labels.instance }} within two weeks"
           description: "A server with a full disk stops. `mintmark doctor` shows how much space to add, and whether a retention period would be enough."
 
-      # A new sink has ten minutes to take what is there already.
+      # A new sink has ten minutes to catch up on existing events.
       - alert: MintmarkAuditSinkBehind
         expr: time() - (mintmark_audit_sink_first_missing_timestamp_seconds > 0) > 900
         for: 10m
@@ -157,7 +157,7 @@ groups:
           summary: "An audit sink is {{ $value | humanizeDuration }} behind on {{ $labels.instance }}: {{ $labels.sink }}"
           description: "Issuance continues, and no events are lost. Check the leader's log for delivery errors, or this server's log for a file sink."
 
-      # The server that has heard of the newest cosignatures is right.
+      # Use the value from the server that has seen the newest cosignatures.
       - alert: MintmarkWitnessesMissing
         expr: min by (job) (mintmark_witness_quorum_late) == 1
         for: 1m
@@ -220,7 +220,7 @@ groups:
           summary: "The agent {{ $labels.instance }} failed to renew its own SVID"
           description: "It cannot renew its workloads' SVIDs either. Its log shows which servers it tried."
 
-      # Not increase(): the first scrape of an agent may see the SVID already.
+      # increase() is unsuitable, because the SVID may already be counted in an agent's first scrape.
       - alert: MintmarkSvidOutsideLog
         expr: max_over_time(mintmark_agent_svids_outside_log_total[1h]) > 0
         labels: {severity: critical}

@@ -22,10 +22,10 @@ tests:
     input_series:
       - {series: 'mintmark_svids_refused_total{job="a", instance="ca1", kind="x509", reason="MM-1303"}', values: '0+1x40'}
       - {series: 'mintmark_svids_issued_total{job="a", instance="ca2", kind="x509"}', values: '0+1x10 10x30'}
-      # Refusals alone are no outage …
+      # Denials alone are not an outage …
       - {series: 'mintmark_svids_refused_total{job="b", instance="ca3", kind="jwt", reason="MM-1303"}', values: '0+1x40'}
       - {series: 'mintmark_svids_issued_total{job="b", instance="ca3", kind="x509"}', values: '0+1x40'}
-      # … and neither is silence.
+      # … and neither is an absence of requests.
       - {series: 'mintmark_svids_issued_total{job="c", instance="ca4", kind="x509"}', values: '5x40'}
     alert_rule_test:
       - {eval_time: 12m, alertname: MintmarkNothingIssued}
@@ -252,9 +252,9 @@ tests:
   - name: an SVID outside the log is reported from the first scrape until an hour after the agent was restarted
     interval: 1m
     input_series:
-      # The first scrape of a new agent sees it already.
+      # The SVID is already counted in a new agent's first scrape.
       - {series: 'mintmark_agent_svids_outside_log_total{instance="a"}', values: '1x200'}
-      # An agent that was restarted, and got another at once …
+      # An agent that restarted and immediately received another unlogged SVID …
       - {series: 'mintmark_agent_svids_outside_log_total{instance="b"}', values: '0x5 1x80 1x120'}
       # … or none.
       - {series: 'mintmark_agent_svids_outside_log_total{instance="c"}', values: '0x5 1x80 0x120'}

@@ -1,4 +1,4 @@
-# What Prometheus needs to watch a cluster. `listen.http` of a server and `probes_address` of an agent are the targets.
+# Prometheus configuration for a cluster. The targets are each server's `listen.http` and each agent's `probes_address`.
 rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: mintmark-server

@@ -1,24 +1,24 @@
-# `deploy/packages` gives the version, and the folder with the files of the Debian package.
+# `deploy/packages` supplies the version and the directory that holds the Debian package's files.
 Name: mintmark
 Version: %{version}
 Release: 1
-Summary: Short-lived SPIFFE identities for programs, and a log of who got which
+Summary: Short-lived SPIFFE identities for workloads, with an audit log
 License: Apache-2.0
-# The programs are already stripped. mintmark is static, and mintmark-pkcs11 needs only glibc.
+# The binaries are already stripped. mintmark is static, and mintmark-pkcs11 needs only glibc.
 AutoReqProv: no
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none
-# The same bytes on every machine and at every time.
+# Make the build reproducible.
 %global _buildhost localhost
 %global use_source_date_epoch_as_buildtime 1
 %global clamp_mtime_to_source_date_epoch 1
 %global _binary_payload w1.xzdio
 
 %description
-Mintmark gives every program an identity of its own. A cluster of servers
-issues short-lived SPIFFE identities, as X.509 certificates and as JWTs. An
-agent on each machine hands them out over a Unix socket.
+Mintmark gives every workload its own identity. A cluster of servers issues
+short-lived SPIFFE identities as X.509 certificates and JWTs. An agent on
+each node delivers them over a Unix socket.
 
 %install
 cp -a %{content}/. %{buildroot}/
@@ -34,8 +34,8 @@ cp -a %{content}/. %{buildroot}/
 %doc /usr/share/doc/mintmark
 %doc /usr/share/man/man1/*
 
-# A new version runs after a restart. The servers of a cluster are restarted one after the other, so this is left to people.
-# The state of a cluster stays in /var/lib/mintmark, even if the package is removed.
+# An upgrade takes effect after a restart. This is left to the operator, because servers must be restarted one at a time.
+# Cluster state is kept in /var/lib/mintmark, even if the package is removed.
 %post
 if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 

@@ -101,9 +101,9 @@ class Install(unittest.TestCase):
 
         wrong = {
             "a changed program": (lambda: change(archive), self.key, "incomplete or was changed"),
-            "changed checksums": (lambda: change(sums), self.key, "not by this key"),
-            "a signature that is none": (lambda: (self.release / "SHA256SUMS.minisig").write_text("x\ny\n"), self.key, "not by this key"),
-            "a key of somebody else": (lambda: None, self.new_key("other"), "not by this key"),
+            "changed checksums": (lambda: change(sums), self.key, "not made with this key"),
+            "a signature that is none": (lambda: (self.release / "SHA256SUMS.minisig").write_text("x\ny\n"), self.key, "not made with this key"),
+            "a key of somebody else": (lambda: None, self.new_key("other"), "not made with this key"),
             "no key": (lambda: None, "", "public key of the maintainers is missing"),
             "no signature": ((self.release / "SHA256SUMS.minisig").unlink, self.key, "cannot get"),
         }

@@ -1,5 +1,5 @@
-# The resources of SPIRE's controller manager, which the servers read too. If SPIRE has installed them, pass
-# `--skip-crds`: Helm 4 would replace them, or stop with a conflict.
+# The CRDs of SPIRE's controller manager, whose resources the servers also read. If SPIRE has already installed them, pass
+# `--skip-crds`. Otherwise, Helm 4 replaces them or fails with a conflict.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: clusterspiffeids.spire.spiffe.io}
@@ -17,7 +17,7 @@ spec:
         - {name: Failures, type: integer, jsonPath: .status.stats.podEntryRenderFailures}
       schema:
         openAPIV3Schema:
-          description: Gives identities to the pods that it selects.
+          description: Assigns identities to the selected pods.
           type: object
           properties:
             spec:
@@ -26,7 +26,7 @@ spec:
               properties:
                 spiffeIDTemplate: {type: string, description: "Template of the SPIFFE ID."}
                 namespaceSelector:
-                  description: Which namespaces or pods are meant; all if it is missing.
+                  description: Selects namespaces or pods by label. If omitted, all are selected.
                   type: object
                   x-kubernetes-map-type: atomic
                   properties:
@@ -41,7 +41,7 @@ spec:
                           operator: {type: string}
                           values: {type: array, items: {type: string}}
                 podSelector:
-                  description: Which namespaces or pods are meant; all if it is missing.
+                  description: Selects namespaces or pods by label. If omitted, all are selected.
                   type: object
                   x-kubernetes-map-type: atomic
                   properties:
@@ -55,17 +55,17 @@ spec:
                           key: {type: string}
                           operator: {type: string}
                           values: {type: array, items: {type: string}}
-                workloadSelectorTemplates: {type: array, items: {type: string}, description: "Templates of more selectors that a process needs."}
+                workloadSelectorTemplates: {type: array, items: {type: string}, description: "Templates of additional selectors that a workload must match."}
                 dnsNameTemplates: {type: array, items: {type: string}, description: "Templates of DNS names in the certificates."}
-                autoPopulateDNSNames: {type: boolean, description: "Whether the names of the pod's services are added to them."}
-                ttl: {type: string, description: "How long certificates live, such as 1h."}
-                jwtTtl: {type: string, description: "How long tokens live."}
-                federatesWith: {type: array, items: {type: string}, description: "Trust domains whose bundles the pods get."}
-                hint: {type: string, description: "Tells several identities of a pod apart."}
-                fallback: {type: boolean, description: "Only for pods that no other resource selects."}
-                className: {type: string, description: "Which controller it is for."}
+                autoPopulateDNSNames: {type: boolean, description: "Whether to add the DNS names of the pod's services."}
+                ttl: {type: string, description: "TTL of X.509-SVIDs, such as 1h."}
+                jwtTtl: {type: string, description: "TTL of JWT-SVIDs."}
+                federatesWith: {type: array, items: {type: string}, description: "Trust domains whose bundles the pods receive."}
+                hint: {type: string, description: "Distinguishes between multiple identities of a pod."}
+                fallback: {type: boolean, description: "Whether to apply only to pods that no other resource selects."}
+                className: {type: string, description: "Class of the controller that handles this resource."}
                 admin: {type: boolean, description: "Whether the pods may administer the servers."}
-                downstream: {type: boolean, description: "Whether the pods are servers below these."}
+                downstream: {type: boolean, description: "Whether the pods are downstream servers."}
             status:
               type: object
               properties:
@@ -116,9 +116,9 @@ spec:
             status:
               type: object
               properties:
-                rendered: {type: boolean, description: "Whether it makes an entry."}
-                masked: {type: boolean, description: "Whether another resource makes the same."}
-                set: {type: boolean, description: "Whether the entry is there."}
+                rendered: {type: boolean, description: "Whether an entry was rendered from this resource."}
+                masked: {type: boolean, description: "Whether another resource produces the same entry."}
+                set: {type: boolean, description: "Whether the entry exists."}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -142,13 +142,13 @@ spec:
               required: [trustDomain, bundleEndpointURL, bundleEndpointProfile]
               properties:
                 trustDomain: {type: string, pattern: "[a-z0-9._-]{1,255}"}
-                bundleEndpointURL: {type: string, description: "Where it publishes its trust bundle."}
+                bundleEndpointURL: {type: string, description: "URL of the trust domain's bundle endpoint."}
                 bundleEndpointProfile:
                   type: object
                   required: [type]
                   properties:
                     type: {type: string, enum: [https_spiffe, https_web]}
-                    endpointSPIFFEID: {type: string, description: "For https_spiffe: who answers there."}
-                trustDomainBundle: {type: string, description: "Its first bundle."}
+                    endpointSPIFFEID: {type: string, description: "SPIFFE ID of the bundle endpoint, for https_spiffe."}
+                trustDomainBundle: {type: string, description: "Initial trust bundle of the trust domain."}
                 className: {type: string}
             status: {type: object}

@@ -1,10 +1,10 @@
-{{- /* External servers expect fixed names, whatever the release is called. */ -}}
+{{- /* External servers expect fixed names, regardless of the release name. */ -}}
 {{- define "mintmark.prefix" -}}{{ if .Values.externalServers }}mintmark{{ else }}{{ .Release.Name }}{{ end }}{{- end }}
 {{- define "mintmark.server" -}}{{ include "mintmark.prefix" . }}-server{{- end }}
 {{- define "mintmark.agent" -}}{{ include "mintmark.prefix" . }}-agent{{- end }}
 {{- define "mintmark.bundle" -}}{{ include "mintmark.prefix" . }}-bundle{{- end }}
 
-{{- /* For objects that belong to no namespace. */ -}}
+{{- /* Name of cluster-scoped objects. */ -}}
 {{- define "mintmark.clusterName" -}}{{ .Release.Namespace }}-{{ .Release.Name }}{{- end }}
 
 {{- define "mintmark.labels" -}}
@@ -12,7 +12,7 @@ app.kubernetes.io/name: mintmark
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{- /* Gives a role to a service account: the release, Role or ClusterRole, the role's name, the account's. */ -}}
+{{- /* Binds a role to a service account. Arguments: the release, Role or ClusterRole, role name, account name. */ -}}
 {{- define "mintmark.binding" -}}
 {{- $release := index . 0 -}}
 apiVersion: rbac.authorization.k8s.io/v1
@@ -29,8 +29,8 @@ subjects: [{kind: ServiceAccount, name: {{ index . 3 }}, namespace: {{ $release.
 {{- end }}
 
 {{- /*
-What agents ask of kubelets. Before 1.33, kubelets know only a right to everything that can be read from them. They may be
-older than the API server. Helm sees the nodes unless it only renders the chart.
+The kubelet subresource that agents need. Before 1.33, the only available permission grants read access to the whole kubelet API.
+Kubelets may be older than the API server. Helm can look up the nodes unless it only renders the chart.
 */ -}}
 {{- define "mintmark.kubelet" -}}
 {{- $versions := list .Capabilities.KubeVersion.Version }}
@@ -44,7 +44,7 @@ older than the API server. Helm sees the nodes unless it only renders the chart.
 {{- $right }}
 {{- end }}
 
-{{- /* How a pod gets to its socket. */ -}}
+{{- /* The volume that provides a pod's socket. */ -}}
 {{- define "mintmark.socketVolume" -}}
 {{- if .Values.csiDriver -}}
 {name: spiffe, csi: {driver: {{ .Values.csiDriver }}, readOnly: true}}
@@ -54,8 +54,8 @@ older than the API server. Helm sees the nodes unless it only renders the chart.
 {{- end }}
 
 {{- /*
-Whether pods get an identity without an entry of their own. An upgrade does not begin with that: programs that have an identity
-would get a second one.
+Whether pods get a default identity without a dedicated entry. An upgrade never enables this, because workloads that already have
+an identity would get a second one.
 */ -}}
 {{- define "mintmark.podIdentities" -}}
 {{- $api := "spire.spiffe.io/v1alpha1" }}
@@ -65,7 +65,7 @@ would get a second one.
 {{- end }}
 {{- end }}
 
-{{- /* The configuration file of a server: the release, and the server's number. */ -}}
+{{- /* A server's configuration file. Arguments: the release and the server's ordinal. */ -}}
 {{- define "mintmark.serverConfig" -}}
 {{- $release := index . 0 }}
 {{- $i := index . 1 }}

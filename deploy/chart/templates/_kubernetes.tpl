@@ -2,7 +2,7 @@
 
 {{- define "mintmark.kubernetesName" -}}{{ .Values.clusterName | default "kubernetes" }}{{- end }}
 
-{{- /* Whose Pod Certificates the servers sign; empty if the cluster has none. */ -}}
+{{- /* Signer name for Pod Certificates, or empty if the cluster does not use them. */ -}}
 {{- define "mintmark.signerName" -}}
 {{- $wanted := toString (.Values.podCertificates).enabled }}
 {{- $name := (.Values.podCertificates).signerName | default (printf "%s/spiffe" .Values.trustDomain) }}
@@ -14,7 +14,7 @@
 {{- if and $fits (or (eq $wanted "true") (and (eq $wanted "auto") $has)) }}{{ $name }}{{ end }}
 {{- end }}
 
-{{- /* What the servers do in Kubernetes. */ -}}
+{{- /* The servers' Kubernetes settings. */ -}}
 {{- define "mintmark.serverKubernetes" -}}
 kubernetes.cluster = "{{ include "mintmark.kubernetesName" . }}"
 kubernetes.servers.stateful_set = "{{ include "mintmark.server" . }}"

@@ -1,4 +1,4 @@
-{{- /* For objects that an operator such as Prometheus' looks for. */ -}}
+{{- /* Labels for objects that an operator, such as the Prometheus operator, selects. */ -}}
 {{- define "mintmark.monitoringLabels" -}}
 {{ include "mintmark.labels" . }}
 {{- with .Values.monitoringLabels }}
@@ -6,7 +6,7 @@
 {{- end }}
 {{- end }}
 
-{{- /* Where servers find the authority above the cluster's, and where they put backups. */ -}}
+{{- /* The servers' upstream CA and backup settings. */ -}}
 {{- define "mintmark.serverVolumesConfig" -}}
 {{- if .Values.upstreamSecret }}
 upstream.disk.certificate = "/run/credentials/upstream/tls.crt"

@@ -1,6 +1,6 @@
 {{- $server := include "mintmark.server" . }}
 {{- $agent := include "mintmark.agent" . -}}
-# The servers fill this: the trust bundle, for agents that start and for whoever verifies SVIDs.
+# The servers publish the trust bundle here, for bootstrapping agents and for clients that verify SVIDs.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -29,7 +29,7 @@ rules:
     resourceNames: [{{ include "mintmark.bundle" . }}]
     verbs: [patch]
   {{- if .Values.agents }}
-  # To see on which node an agent's pod is.
+  # Look up the node that an agent's pod runs on.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get]

@@ -13,7 +13,7 @@ spec:
       labels: {{- include "mintmark.labels" . | nindent 8 }}
         app.kubernetes.io/component: agent
       annotations:
-        # Another configuration starts the agents again, one after the other.
+        # A configuration change triggers a rolling restart of the agents.
         configuration: {{ include "mintmark.agentConfig" . | sha256sum }}
         {{- with .Values.csiDriver }}
         # For `kubectl mintmark explain`.
@@ -22,12 +22,12 @@ spec:
     spec:
       serviceAccountName: {{ include "mintmark.agent" . }}
       enableServiceLinks: false
-      # Wherever pods run, unless the values say otherwise.
+      # Tolerate all taints, unless the values override this.
       {{- merge (dict) (.Values.agentPodSpec | default dict) (dict "tolerations" (list (dict "operator" "Exists"))) | toYaml | nindent 6 }}
-      # The agent recognises the processes of all pods on its node.
+      # The agent must see the processes of all pods on its node to attest them.
       hostPID: true
       {{- with .Values.selinuxImage }}
-      # Where SELinux is enforced, pods can only open folders of this type. Sockets take it over from their folder.
+      # When SELinux is enforcing, pods can only open directories of this type. Sockets inherit the type from their directory.
       initContainers:
         - name: label
           image: {{ . | quote }}
@@ -62,7 +62,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [SYS_PTRACE, DAC_READ_SEARCH]}
             seccompProfile: {type: RuntimeDefault}
-            # With SELinux, other types may neither write to the node's folders nor be called by pods.
+            # Under SELinux, other types can neither write to host directories nor accept connections from pods.
             seLinuxOptions: {type: spc_t, level: s0}
           volumeMounts:
             - {name: config, mountPath: /etc/mintmark}
@@ -71,9 +71,9 @@ spec:
             - {name: data, mountPath: /var/lib/mintmark-agent}
             - {name: run, mountPath: /run/mintmark/agent}
             {{- if .Values.csiDriver }}
-            # The agent has to find volumes where the kubelet says that they are.
+            # The agent must see volumes at the paths that the kubelet reports.
             - {name: registry, mountPath: {{ .Values.kubeletDir }}/plugins_registry}
-            # What the kubelet unmounts must go here as well: otherwise disks of other pods would stay in use.
+            # The kubelet's unmounts must propagate here, or the disks of other pods would remain in use.
             - {name: pods, mountPath: {{ .Values.kubeletDir }}/pods, mountPropagation: HostToContainer}
             {{- end }}
       volumes:
@@ -84,7 +84,7 @@ spec:
           configMap:
             name: {{ include "mintmark.bundle" . }}
             items: [{key: bundle.pem, path: bundle.pem}]
-        # Shows the servers which node this is.
+        # Proves the node's identity to the servers.
         - name: token
           projected:
             sources:

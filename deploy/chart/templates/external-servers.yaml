@@ -1,10 +1,10 @@
 {{- if .Values.externalServers }}
 {{- $own := printf "%s-server" .Release.Name }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $own }}
-{{- fail (printf "externalServers: this would delete the servers of this release (StatefulSet %s). To give them up, run `helm uninstall` first" $own) }}
+{{- fail (printf "externalServers: this would delete the servers of this release (StatefulSet %s). To discard them, run `helm uninstall` first" $own) }}
 {{- end }}
 {{- if not .Values.externalServersUser }}
-# The servers' credential for this cluster. Kubernetes fills it in, and deleting it revokes the token.
+# The servers' credential for this cluster. Kubernetes populates it, and deleting it revokes the token.
 apiVersion: v1
 kind: Secret
 type: kubernetes.io/service-account-token

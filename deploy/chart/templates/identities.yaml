@@ -18,8 +18,8 @@ spec:
   spiffeIDTemplate: {{ printf "spiffe://{{ .TrustDomain }}%s/ns/{{ .PodMeta.Namespace }}/sa/{{ .PodSpec.ServiceAccountName }}" (.Values.podIdentityPrefix | default "") | quote }}
 {{- if .Values.agents }}
 ---
-# `helm install` ends when this pod has got its identity. `helm test` starts it again. External servers get their kubeconfig
-# only after the installation, which therefore cannot wait.
+# `helm install` completes once this pod has received its identity, and `helm test` reruns it. With external servers, the
+# installation cannot wait, because they only receive their kubeconfig afterwards.
 apiVersion: v1
 kind: Pod
 metadata:

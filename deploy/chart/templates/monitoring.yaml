@@ -11,7 +11,7 @@ spec:
       app.kubernetes.io/component: {{ $component }}
   podMetricsEndpoints:
     - port: http
-      # The alerts add up what is in one job.
+      # The alerts aggregate by job.
       relabelings:
         - {targetLabel: job, replacement: mintmark-{{ $.Release.Namespace }}-{{ $.Release.Name }}-{{ $component }}}
 ---

@@ -1,7 +1,7 @@
 {{- $server := include "mintmark.server" . }}
 {{- $signer := include "mintmark.signerName" . }}
 {{- if not .Values.externalServers }}
-# The servers write down here which cluster they are. New ones join it.
+# The servers record their cluster's identity here, so that new servers join the same cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -18,7 +18,7 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ include "mintmark.cluster" . }}]
     verbs: [get, patch]
-  # Which pods are servers, and how many there should be.
+  # Read the server pods and the desired replica count.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get]
@@ -55,7 +55,7 @@ rules:
     verbs: [get]
   {{- end }}{{ end }}
   {{- if (.Values.customResources).enabled }}
-  # Make entries of custom resources, for the pods that they select.
+  # Create entries from custom resources for the pods that they select.
   - apiGroups: [spire.spiffe.io]
     resources: [clusterspiffeids, clusterstaticentries, clusterfederatedtrustdomains]
     verbs: [list, watch]
@@ -82,7 +82,7 @@ rules:
     verbs: [get]
   {{- end }}
   {{- if $signer }}
-  # Answer the kubelets' requests for Pod Certificates. The pod decides which entry counts, and an event says why none does.
+  # Serve the kubelets' Pod Certificate requests. The pod determines which entry applies, and an event explains why if none does.
   - apiGroups: [certificates.k8s.io]
     resources: [podcertificaterequests]
     verbs: [list, watch]
@@ -112,7 +112,7 @@ rules:
 {{ include "mintmark.binding" (list . "ClusterRole" (printf "%s-%s-pods" .Release.Namespace $server) $server) }}
 {{- if $signer }}
 ---
-# Kubernetes checks what a request says about its pod only if a kubelet makes it. Nobody else may.
+# Kubernetes validates a request's pod details only if a kubelet created it, so requests from all other users are denied.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -1,5 +1,5 @@
 {{- if not .Values.externalServers }}
-# For agents: servers that are ready.
+# The Service for agents, which routes only to ready servers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,7 +34,7 @@ spec:
     - {name: api, port: 8081}
 {{- end }}{{ end }}
 ---
-# For the servers themselves: each has a name, also while it waits for the others.
+# Gives each server a DNS name for peer traffic, even while it is waiting for the others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -68,7 +68,7 @@ metadata:
 spec:
   serviceName: {{ include "mintmark.server" . }}
   replicas: {{ .Values.servers.count }}
-  # After an outage of all servers none is ready before most of them run.
+  # After a full outage, no server becomes ready until a majority is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "mintmark.labels" . | nindent 6 }}
@@ -78,14 +78,14 @@ spec:
       labels: {{- include "mintmark.labels" . | nindent 8 }}
         app.kubernetes.io/component: server
         {{- with .Values.servers.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      # When their configuration changes, servers restart one after the other. The second server's file stands for all: it has
-      # every line, and does not depend on the number of servers.
+      # A configuration change triggers a rolling restart. The second server's file is hashed for all servers, because it contains
+      # every setting and does not depend on the server count.
       annotations:
         config: {{ include "mintmark.serverConfig" (list . 1) | sha256sum }}
     spec:
       serviceAccountName: {{ include "mintmark.server" . }}
       enableServiceLinks: false
-      # A server that is one too many goes on until the others have removed it.
+      # On scale-down, a server keeps running until the others have removed it from the cluster.
       terminationGracePeriodSeconds: 90
       {{- with .Values.serverPodSpec }}
       {{- toYaml . | nindent 6 }}
@@ -95,7 +95,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Otherwise each start would open the files of keys to the group, and the server would refuse them.
+        # Otherwise, each start would make the key files group-accessible, and the server would reject them.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
@@ -142,7 +142,7 @@ spec:
             - {name: pod-token, mountPath: /run/secrets/mintmark-pod, readOnly: true}
             {{- with include "mintmark.serverVolumeMounts" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- if .Values.servers.caConfigMap }}
-            # Beside the public roots, which are in another of the usual files.
+            # Supplements the public roots, which are at a different standard path.
             - {name: ca, mountPath: /etc/pki/tls/certs, readOnly: true}
             {{- end }}
             {{- if .Values.servers.kekSecret }}
@@ -154,7 +154,7 @@ spec:
           configMap: {name: {{ include "mintmark.server" . }}}
         - name: join
           secret: {secretName: {{ .Release.Name }}-join, optional: true, defaultMode: 0440}
-        # Shows the other servers that this is one of them.
+        # Authenticates this pod to the other servers.
         - name: pod-token
           projected:
             defaultMode: 0440

@@ -6,7 +6,7 @@
   when: ansible_check_mode
 
 # A unit is ready only once there is a quorum, and has no start timeout. A server that was down may need the servers that
-# come later in the play, so only its admin socket is awaited.
+# come later in the play, so the task waits only for its admin socket.
 - name: Restart the {{ mintmark_daemon }}
   ansible.builtin.command:
     argv:

@@ -8,7 +8,7 @@
   ansible.builtin.include_tasks: admission.yml
   when: not _mintmark_joined
 
-# A server that is down is exempt: repairing it cannot cost the quorum.
+# A server that is down is exempt: repairing it cannot cause a loss of quorum.
 - name: Require a healthy cluster before any change
   ansible.builtin.include_tasks: health.yml
   vars:
@@ -26,7 +26,7 @@
   ansible.builtin.include_tasks: join.yml
   vars:
     _mintmark_token_command: "{{ ['token', 'server'] if _mintmark_members else [] }}"
-    # Without --join, `init` always prints a token for an agent. This one expires at once.
+    # Without --join, `init` always prints a token for an agent. That token is set to expire immediately.
     _mintmark_init_command: >-
       {{ ['init', '--join', (_mintmark_cluster.status.members | selectattr('node_id', '==', _mintmark_cluster.status.node_id) | first).api_address]
          if _mintmark_members else ['init', '--servers', '1', '--token-ttl', '1s'] }}

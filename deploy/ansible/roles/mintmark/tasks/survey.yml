@@ -1,7 +1,7 @@
 ---
 # Sets _mintmark_cluster to the report of a server that can issue tokens. It is empty if there is none.
 
-# All of them, regardless of --limit: any one may hold the only evidence that a cluster exists.
+# Query all servers regardless of --limit, because any of them may hold the only evidence that a cluster exists.
 # With run_once, an unreachable server would end the play, even with ignore_unreachable.
 - name: Query every server
   ansible.builtin.command:
@@ -29,7 +29,7 @@
 
     - name: Refuse another trust domain
       ansible.builtin.fail:
-        msg: The servers belong to another trust domain than {{ mintmark_trust_domain }}. Correct mintmark_trust_domain.
+        msg: The servers belong to a trust domain other than {{ mintmark_trust_domain }}. Correct mintmark_trust_domain.
       when: _mintmark_members | selectattr('status') | rejectattr('status.trust_domain', '==', mintmark_trust_domain) is truthy
 
     - name: Select a server
