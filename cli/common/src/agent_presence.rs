@@ -110,7 +110,7 @@ impl DuplicateNodeName {
             .collect();
         format!(
             "evict all but one: {}. To keep an evicted node, rejoin it with a token for a new name: `mintmark \
-             token generate --spiffe-id ID`",
+             token create --spiffe-id ID`",
             evict.join(" or ")
         )
     }

@@ -87,7 +87,7 @@ fn mentions(place: &str, text: &str) -> Vec<CommandMention> {
     while let Some(line) = lines.next() {
         let mut line = line.to_owned();
         while let Some(before) = line.strip_suffix('\\') {
-            let before = before.trim_end_matches('\\').to_owned();
+            let before = before.trim_end_matches('\\').trim_end().to_owned();
             line = before + " " + lines.next().unwrap_or_default().trim_start();
         }
         // `cargo run -p mintmark -- dev` runs `mintmark dev`.
@@ -197,7 +197,7 @@ fn every_command_that_is_named_exists() {
 }
 
 /// Files that intentionally use command spellings from earlier releases.
-const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
+const RELEASED_SPELLINGS_ALLOWED: [&str; 8] = [
     // The list of aliases, and documents about earlier releases.
     "docs/guides/cli.md",
     "docs/upgrading.md",
@@ -205,6 +205,7 @@ const RELEASED_SPELLINGS_ALLOWED: [&str; 7] = [
     "docs/record",
     // Scripts extract the printed command, and a colleague may run it with an older client.
     "cli/common/src/invitation.rs",
+    "cli/src/command/federation/invitation.rs",
     // These strings become part of the replicated state.
     "ca-server/backup/src/restore/denials/rules.rs",
     "ca-server/state/src/authorities/foreign_authorities.rs",
@@ -306,6 +307,7 @@ fn a_command_is_found_wherever_it_stands() {
         all("mintmark entry create \\\\\n      --hint x    # why"),
         ["entry create --hint x"]
     );
+    assert_eq!(all("`mintmark \\\n     key list`"), ["key list"]);
     assert_eq!(all("-p mintmark -- dev --servers 3"), ["dev --servers 3"]);
     assert!(all("Mintmark gives; cd mintmark && ls; not-mintmark x").is_empty());
 }

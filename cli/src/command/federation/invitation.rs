@@ -1,9 +1,8 @@
 //! The text form of an invitation.
 //!
-//! An invitation is a single line. For compatibility with earlier releases, it is also a valid
-//! `mintmark federation create` command. Because it comes from another organization, [`parse_invitation`] treats it as
-//! data and accepts only the options that [`format_invitation`] writes. File names and global options are never
-//! accepted.
+//! An invitation is a single line. A partner with release 0.3 runs it as a command, so it must keep that release's
+//! spelling, `federation accept`. Because it comes from another organization, [`parse_invitation`] treats it as data
+//! and accepts only the options that [`format_invitation`] writes. File names and global options are never accepted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,7 +15,7 @@ use mintmark_proto::mintmark::federation::v1::Invitation;
 pub fn format_invitation(invitation: &Invitation) -> String {
     let endpoint = invitation.endpoint.clone().unwrap_or_default();
     let (domain, url) = (quote(&invitation.trust_domain), quote(&endpoint.url));
-    let start = format!("mintmark federation create {domain} --url {url}");
+    let start = format!("mintmark federation accept {domain} --url {url}");
     if endpoint.spiffe_id.is_empty() {
         return format!("{start} --profile https_web");
     }
@@ -113,6 +112,15 @@ mod tests {
             }),
             ..Invitation::default()
         })
+    }
+
+    #[test]
+    fn an_invitation_is_written_and_read_as_in_release_0_3() {
+        let url = "https://ca.partner.test/";
+        let released = "mintmark federation accept partner.test --url https://ca.partner.test/ --profile https_web";
+        assert_eq!(line(url), released);
+        let (endpoint, _) = parse_invitation(released, &partner()).unwrap();
+        assert_eq!(endpoint.url.as_str(), url);
     }
 
     #[test]
