@@ -41,7 +41,7 @@ codes! {
     DATA_DIR_LOCKED = 1003;
     /// The data directory belongs to another cluster or trust domain.
     DATA_DIR_FOREIGN = 1004;
-    /// An address or a socket cannot be listened on.
+    /// The server cannot listen on an address or socket.
     CANNOT_LISTEN = 1005;
     /// This server's vault was sealed with a different key-encryption key.
     WRONG_KEK = 1006;
@@ -85,7 +85,7 @@ codes! {
     NOT_FOUND = 1203;
     /// The resource already exists.
     ALREADY_EXISTS = 1204;
-    /// The method is not offered.
+    /// The method is not supported.
     NOT_OFFERED = 1205;
     /// The resource was modified concurrently.
     CONFLICT = 1206;
@@ -99,11 +99,11 @@ codes! {
     NONCE_REFUSED = 1210;
     /// The agent cannot resume: its proof or key is invalid, or it was offline too long.
     RESUME_REFUSED = 1211;
-    /// The entry is not under this agent.
+    /// The agent is not authorized for this entry.
     NOT_AUTHORIZED = 1212;
-    /// A limit of the cluster is reached.
+    /// A cluster limit has been reached.
     LIMIT = 1213;
-    /// The authority is retired, revoked or tainted already.
+    /// The authority is already retired, revoked or tainted.
     AUTHORITY_STATE = 1214;
     /// An authority has to be tainted before it is revoked.
     AUTHORITY_NOT_TAINTED = 1215;
@@ -143,9 +143,9 @@ codes! {
     NOT_READY = 1312;
     /// The request violates a rule of the replicated state.
     REFUSED = 1313;
-    /// This server's clock is too far from the voters'.
+    /// The clock skew between this server and the voters is too large.
     CLOCK_SKEW = 1314;
-    /// The cluster's time is ahead of the clocks.
+    /// Cluster time is ahead of the servers' clocks.
     CLUSTER_TIME_AHEAD = 1315;
     /// Quorum is unavailable, and the change must not be deferred.
     NO_QUORUM = 1320;
@@ -183,7 +183,7 @@ codes! {
     FOREIGN_AUTHORITY = 1355;
     /// The entry was modified after the revision that the caller based its change on.
     ENTRY_CHANGED = 1360;
-    /// A node joined with the name of another one.
+    /// A node joined with another node's name.
     NAMESAKE = 1361;
     /// The action requires another person's approval.
     APPROVAL_NEEDED = 1370;
@@ -213,7 +213,7 @@ codes! {
     INTERNAL = 1399;
     /// The position is outside the audit log.
     AUDIT_RANGE = 1401;
-    /// No checkpoint is signed yet.
+    /// No checkpoint has been signed yet.
     NO_CHECKPOINT = 1402;
     /// Leaves are not on this server yet.
     LEAVES_MISSING = 1403;

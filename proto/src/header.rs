@@ -10,7 +10,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 pub const IDEMPOTENCY_HEADER: &str = "mintmark-idempotency-key";
 /// The consistency level of a read: `local` (the default) or `linearizable`.
 pub const CONSISTENCY_HEADER: &str = "mintmark-consistency";
-/// The UTF-8 reason that approvers are shown.
+/// The reason shown to approvers, in UTF-8.
 pub const REASON_HEADER: &str = "mintmark-reason-bin";
 /// Executes an action immediately, subject to after-the-fact approval. The request must state a reason.
 pub const EMERGENCY_HEADER: &str = "mintmark-emergency";
@@ -35,7 +35,7 @@ pub const AGENTS_PER_QUERY_MAX: usize = 500;
 pub struct Import {
     /// The name of the source server, or empty when importing from files.
     pub source: String,
-    /// Whether imported entries may lead to roles and secrets.
+    /// Whether imported entries may grant access to roles and secrets.
     pub allow_roles: bool,
 }
 

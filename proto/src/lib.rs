@@ -153,7 +153,7 @@ pub mod envoy {
             /// TLS.
             pub mod tls {
                 packages! {
-                    /// `Secret` and what it holds.
+                    /// `Secret` and its nested messages.
                     pub v3 = "envoy.extensions.transport_sockets.tls.v3.rs";
                 }
             }
@@ -161,10 +161,10 @@ pub mod envoy {
     }
     /// Discovery services.
     pub mod service {
-        /// The protocol of discovery.
+        /// The discovery protocol.
         pub mod discovery {
             packages! {
-                /// Requests and responses, whole and incremental.
+                /// Full and incremental discovery requests and responses.
                 pub v3 = "envoy.service.discovery.v3.rs";
             }
         }
@@ -205,7 +205,7 @@ pub mod google {
 
 /// Our own protocols.
 pub mod mintmark {
-    /// Between node agents and ca-servers.
+    /// The protocol between node agents and CA servers.
     pub mod agent {
         packages! {
             /// Service `Agent`.
@@ -222,7 +222,7 @@ pub mod mintmark {
     /// Approval of critical actions.
     pub mod approval {
         packages! {
-            /// Requests, their rule and service `Approvals`.
+            /// Approval requests, the approval rule and the `Approvals` service.
             pub v1 = "mintmark.approval.v1.rs";
         }
     }
@@ -289,7 +289,7 @@ pub mod mintmark {
             pub v1 = "mintmark.node.v1.rs";
         }
     }
-    /// Authorities that an offline CA signs.
+    /// Authorities signed by an offline CA.
     pub mod offlineca {
         packages! {
             /// Service `OfflineCa`.
@@ -306,7 +306,7 @@ pub mod mintmark {
     /// Secrets of workloads.
     pub mod secrets {
         packages! {
-            /// Services `Secrets`, of servers, and `WorkloadSecrets`, of agents.
+            /// The server's `Secrets` service and the agent's `WorkloadSecrets` service.
             pub v1 = "mintmark.secrets.v1.rs";
         }
     }

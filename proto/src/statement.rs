@@ -34,7 +34,7 @@ pub enum StatementError {
     /// The request failed.
     #[error("no server returned a statement")]
     NoAnswer(#[from] Status),
-    /// It is not signed by the trust-domain key.
+    /// The statement is not signed by the trust-domain key.
     #[error("{}: the statement is not trusted", STATEMENT_REFUSED)]
     InvalidSignature(#[source] signed::StatementError),
     /// The signature is valid, but the content is not.
@@ -43,7 +43,7 @@ pub enum StatementError {
         /// The check that failed.
         reason: &'static str,
     },
-    /// It is older than the agent's state.
+    /// The statement is older than the agent's state.
     #[error(
         "{}: the statement is older than what this agent has seen",
         STATEMENT_REFUSED
@@ -59,7 +59,7 @@ pub enum StatementError {
         /// Expiry of the last authority.
         until: Timestamp,
     },
-    /// It contains the bundle that the agent already has.
+    /// The statement contains the bundle that the agent already has.
     #[error("it contains no update")]
     BundleUnchanged,
 }
@@ -99,7 +99,7 @@ pub struct VerifiedStatement {
     pub trust: Arc<ClusterAuthorities>,
     /// Epoch and sequence of the bundle.
     pub position: (u64, u64),
-    /// The key that signed it.
+    /// The key that signed the statement.
     pub pin: TrustDomainKeyPin,
     /// The public key of the audit log. Empty if the server does not report it.
     pub log_vkey: String,

@@ -8,11 +8,11 @@ pub struct Position {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStatementRequest {
-    /// Without one, all callers get the same statement until the bundle changes.
+    /// If empty, all callers receive the same statement until the bundle changes.
     #[prost(bytes = "vec", tag = "1")]
     pub nonce: ::prost::alloc::vec::Vec<u8>,
-    /// The last statement that the agent got from servers that accepted it. Servers that went on from a backup learn
-    /// from it which authorities they have lost.
+    /// The last statement from servers that accepted the agent. Servers that were restored from a backup use it to
+    /// discover lost authorities.
     #[prost(message, optional, tag = "2")]
     pub known: ::core::option::Option<GetStatementResponse>,
 }
@@ -37,8 +37,8 @@ pub struct Statement {
     pub cluster_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// SPIFFE bundle JSON. Since format 5 its member `mintmark_authorities` lists, by the SHA-256 of their certificates, the
-    /// authorities whose SVIDs servers, agents and operators' tools accept from each other.
+    /// SPIFFE bundle JSON. Since format 5 its member `mintmark_authorities` lists, by the SHA-256 of their certificates,
+    /// the authorities whose SVIDs servers, agents and operators' tools accept from each other.
     #[prost(bytes = "vec", tag = "4")]
     pub bundle_document: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "5")]
@@ -47,10 +47,11 @@ pub struct Statement {
     pub time_ms: i64,
     #[prost(bytes = "vec", tag = "7")]
     pub nonce: ::prost::alloc::vec::Vec<u8>,
-    /// of the audit log
+    /// the audit log's verifier key
     #[prost(string, tag = "8")]
     pub log_vkey: ::prost::alloc::string::String,
-    /// What is public of the authorities in the bundle: under an upstream authority, the bundle has only its root.
+    /// The public data of the bundle's authorities. With an upstream authority, the bundle itself contains only the
+    /// upstream root.
     #[prost(message, repeated, tag = "9")]
     pub authorities: ::prost::alloc::vec::Vec<super::super::state::v1::Authority>,
 }
@@ -78,11 +79,11 @@ pub struct ResumeRequest {
     pub signature: ::prost::alloc::vec::Vec<u8>,
     #[prost(bytes = "vec", tag = "5")]
     pub public_key_spki: ::prost::alloc::vec::Vec<u8>,
-    /// The last SVID, leaf first: a server whose data were restored from a backup may
-    /// not know it, nor its key.
+    /// The agent's last SVID, leaf first. A server that was restored from a backup may have no record of the SVID or its
+    /// key.
     #[prost(bytes = "vec", repeated, tag = "6")]
     pub last_chain: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// As in GetStatementRequest: the authority that signed the last SVID may be lost too.
+    /// As in GetStatementRequest. The authority that signed the last SVID may also have been lost.
     #[prost(message, optional, tag = "7")]
     pub known_statement: ::core::option::Option<GetStatementResponse>,
 }
@@ -108,15 +109,15 @@ pub mod agent_message {
         /// of the trust-domain key, if the configuration has one
         #[prost(bytes = "vec", tag = "3")]
         pub configured_pin: ::prost::alloc::vec::Vec<u8>,
-        /// Of the audit log in the epoch of `resume_from`, if it is known: two restores from one backup begin epochs with
-        /// the same number.
+        /// The audit log's verifier key in the epoch of `resume_from`, if known. It distinguishes two restores from the same
+        /// backup, whose epochs have the same number.
         #[prost(string, tag = "4")]
         pub log_vkey: ::prost::alloc::string::String,
         /// `history_fingerprint` of the update that brought the agent to `resume_from`. If it is 0 or differs from the
         /// server's, the first update is complete. Servers of release 0.3 ignore it.
         #[prost(fixed64, tag = "8")]
         pub history_fingerprint: u64,
-        /// what the machine is called, for operators alone
+        /// the host name, for information only
         #[prost(string, tag = "7")]
         pub host: ::prost::alloc::string::String,
     }
@@ -127,7 +128,7 @@ pub mod agent_message {
         pub position: ::core::option::Option<super::Position>,
         #[prost(uint64, tag = "2")]
         pub bundle_sequence: u64,
-        /// At this position the agent holds no SVID of a tainted authority, its own included.
+        /// True if, at this position, the agent holds no SVID signed by a tainted authority, including its own SVID.
         #[prost(bool, tag = "3")]
         pub holds_nothing_tainted: bool,
     }
@@ -151,7 +152,7 @@ pub mod server_message {
     pub enum Body {
         #[prost(message, tag = "1")]
         Update(super::Update),
-        /// no leader for 2 s: seek another server, keep this stream
+        /// no leader for 2 s: look for another server, but keep this stream open
         #[prost(message, tag = "2")]
         Stale(super::Stale),
         #[prost(message, tag = "3")]
@@ -165,12 +166,12 @@ pub struct Stale {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fresh {}
-/// What changed for this agent since the last update, or all of it.
+/// The changes for this agent since the last update, or its complete state.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Update {
     #[prost(message, optional, tag = "1")]
     pub position: ::core::option::Option<Position>,
-    /// replaces all the agent has
+    /// replaces the agent's entire state
     #[prost(bool, tag = "2")]
     pub complete: bool,
     #[prost(message, repeated, tag = "3")]
@@ -188,47 +189,47 @@ pub struct Update {
     /// set when changed
     #[prost(message, optional, tag = "8")]
     pub defaults: ::core::option::Option<Defaults>,
-    /// this agent is denied: discard its identity
+    /// the agent is banned, and must discard its identity
     #[prost(bool, tag = "9")]
     pub banned: bool,
     #[prost(bool, tag = "10")]
     pub evicted: bool,
-    /// for tainted authorities where it is not ten seconds
+    /// for tainted authorities whose spread is not ten seconds
     #[prost(message, repeated, tag = "11")]
     pub taint_spreads: ::prost::alloc::vec::Vec<TaintSpread>,
     /// set when changed
     #[prost(message, optional, tag = "12")]
     pub node: ::core::option::Option<Node>,
-    /// those of `entries` that do not belong to this node alone
+    /// those in `entries` that are not exclusive to this node
     #[prost(string, repeated, tag = "13")]
     pub shared_entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// this server fills `shared_entry_ids`; those of release 0.3 do not
     #[prost(bool, tag = "15")]
     pub marks_shared_entries: bool,
-    /// set when changed, and in a stream's first update; never by servers of release 0.3
+    /// Set when changed, and in a stream's first update; never by servers of release 0.3.
     #[prost(message, optional, tag = "16")]
     pub privileged_ids: ::core::option::Option<PrivilegedIds>,
     /// identifies the history up to `position`; 0 from servers of release 0.3
     #[prost(fixed64, tag = "17")]
     pub history_fingerprint: u64,
 }
-/// The complete list of the agent's SPIFFE IDs whose SVIDs lead to privileges. Brokers do not get them.
+/// The complete list of the agent's SPIFFE IDs whose SVIDs confer privileges. These SVIDs are not delivered to brokers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PrivilegedIds {
     #[prost(string, repeated, tag = "1")]
     pub spiffe_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// What the agent's node is called beside the agent's own ID.
+/// The node's names, in addition to its agent ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Node {
-    /// that it joined with
+    /// the names that the node joined with
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// other agents that joined with such a name
+    /// other agents that joined with one of these names
     #[prost(string, repeated, tag = "2")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Agents spread the replacement of what an authority signed over this time.
+/// The period over which agents spread the renewal of SVIDs signed by a tainted authority.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TaintSpread {
     #[prost(string, tag = "1")]
@@ -236,7 +237,7 @@ pub struct TaintSpread {
     #[prost(uint64, tag = "2")]
     pub seconds: u64,
 }
-/// The document of the own trust domain is that of a statement.
+/// A trust bundle. For the local trust domain, `document` has the same form as in a Statement.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Bundle {
     #[prost(string, tag = "1")]
@@ -254,12 +255,12 @@ pub struct Defaults {
     pub jwt_svid_ttl_seconds: u64,
     #[prost(enumeration = "super::super::state::v1::PqMode", tag = "3")]
     pub pq: i32,
-    /// API addresses, to fail over to
+    /// API addresses for failover
     #[prost(string, repeated, tag = "4")]
     pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bytes = "vec", tag = "5")]
     pub trust_domain_key_pin: ::prost::alloc::vec::Vec<u8>,
-    /// `iss` of JWT-SVIDs; empty: they have none
+    /// `iss` of JWT-SVIDs; empty: no `iss` claim
     #[prost(string, optional, tag = "130")]
     pub jwt_issuer: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -339,7 +340,7 @@ pub struct IssueJwtRequest {
     pub entry_revision: u64,
     #[prost(string, repeated, tag = "3")]
     pub audience: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// SPIFFE ID of a person for whom the identity of the entry acts; empty: it acts for itself
+    /// SPIFFE ID of the user on whose behalf the entry's identity acts; empty: no delegation
     #[prost(string, tag = "133")]
     pub on_behalf_of: ::prost::alloc::string::String,
 }
@@ -436,7 +437,8 @@ pub mod agent_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// What a joining agent pins: who speaks for this trust domain now.
+        /// Returns the signed statement of the trust domain's current authorities, which a joining agent verifies with its
+        /// pin.
         pub async fn get_statement(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStatementRequest>,
@@ -461,7 +463,7 @@ pub mod agent_client {
                 .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "GetStatement"));
             self.inner.unary(req, path, codec).await
         }
-        /// A nonce for Resume, bound to the TLS session it was asked in.
+        /// Returns a nonce for Resume, bound to the current TLS session.
         pub async fn get_resume_nonce(
             &mut self,
             request: impl tonic::IntoRequest<super::GetResumeNonceRequest>,
@@ -486,7 +488,7 @@ pub mod agent_client {
                 .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "GetResumeNonce"));
             self.inner.unary(req, path, codec).await
         }
-        /// An agent whose SVID expired proves its last accepted key.
+        /// Authenticates an agent whose SVID has expired, by proof of possession of its last accepted key.
         pub async fn resume(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeRequest>,
@@ -508,7 +510,7 @@ pub mod agent_client {
                 .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "Resume"));
             self.inner.unary(req, path, codec).await
         }
-        /// One stream: everything the agent may serve, as it commits.
+        /// Streams everything that the agent is authorized to serve, as changes are committed.
         pub async fn sync(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AgentMessage>,
@@ -581,7 +583,7 @@ pub mod agent_client {
                 .insert(GrpcMethod::new("mintmark.agent.v1.Agent", "IssueJwt"));
             self.inner.unary(req, path, codec).await
         }
-        /// That the log has an SVID which the calling agent got.
+        /// Returns an audit log inclusion proof for an SVID that was issued to the calling agent.
         pub async fn prove_issuance(
             &mut self,
             request: impl tonic::IntoRequest<super::ProveIssuanceRequest>,
@@ -613,14 +615,15 @@ pub mod agent_client {
 pub mod agent_server {
     pub const SERVICE_NAME: &str = "mintmark.agent.v1.Agent";
     pub trait Agent: Send + std::marker::Sync + 'static {
-        /// What a joining agent pins: who speaks for this trust domain now.
+        /// Returns the signed statement of the trust domain's current authorities, which a joining agent verifies with its
+        /// pin.
         fn get_statement(
             &self,
             request: tonic::Request<super::GetStatementRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::GetStatementResponse>, tonic::Status>,
         > + Send;
-        /// A nonce for Resume, bound to the TLS session it was asked in.
+        /// Returns a nonce for Resume, bound to the current TLS session.
         fn get_resume_nonce(
             &self,
             request: tonic::Request<super::GetResumeNonceRequest>,
@@ -630,7 +633,7 @@ pub mod agent_server {
                 tonic::Status,
             >,
         > + Send;
-        /// An agent whose SVID expired proves its last accepted key.
+        /// Authenticates an agent whose SVID has expired, by proof of possession of its last accepted key.
         fn resume(
             &self,
             request: tonic::Request<super::ResumeRequest>,
@@ -642,7 +645,7 @@ pub mod agent_server {
             >
             + Send
             + 'static;
-        /// One stream: everything the agent may serve, as it commits.
+        /// Streams everything that the agent is authorized to serve, as changes are committed.
         fn sync(
             &self,
             request: tonic::Request<tonic::Streaming<super::AgentMessage>>,
@@ -661,7 +664,7 @@ pub mod agent_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::IssueJwtResponse>, tonic::Status>,
         > + Send;
-        /// That the log has an SVID which the calling agent got.
+        /// Returns an audit log inclusion proof for an SVID that was issued to the calling agent.
         fn prove_issuance(
             &self,
             request: tonic::Request<super::ProveIssuanceRequest>,

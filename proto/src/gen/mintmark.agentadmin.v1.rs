@@ -31,19 +31,19 @@ pub struct Status {
     pub started_at_ms: i64,
     #[prost(uint64, tag = "14")]
     pub bundle_sequence: u64,
-    /// why no server accepts the agent by its keys; empty while they do
+    /// why all servers reject the agent's keys; empty while it is accepted
     #[prost(string, tag = "15")]
     pub refusal: ::prost::alloc::string::String,
-    /// the command on a server that brings it back if that lasts
+    /// the server command that readmits the agent if the rejection persists
     #[prost(string, tag = "16")]
     pub way_back: ::prost::alloc::string::String,
-    /// permanent names of this machine, for entries
+    /// the node's permanent names, for use in entries
     #[prost(string, repeated, tag = "17")]
     pub node_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// agents of other machines that joined with such a name
+    /// agents on other nodes that joined with one of these names
     #[prost(string, repeated, tag = "18")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// configured brokers whose SPIFFE ID no entry of this agent has
+    /// configured brokers whose SPIFFE ID matches no entry of this agent
     #[prost(string, repeated, tag = "210")]
     pub unregistered_brokers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -73,7 +73,7 @@ pub struct PodContainer {
     pub namespace: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub pod: ::prost::alloc::string::String,
-    /// empty: only what all of the pod have
+    /// empty: only the selectors common to the whole pod
     #[prost(string, tag = "3")]
     pub container: ::prost::alloc::string::String,
 }
@@ -95,7 +95,7 @@ pub struct ExplainResponse {
     #[prost(bool, tag = "7")]
     pub connected: bool,
 }
-/// A selector that could not be discovered, and why.
+/// A selector that could not be discovered, with the reason.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unreadable {
     #[prost(string, tag = "1")]
@@ -115,12 +115,12 @@ pub struct Match {
     pub svid_issued_at_ms: i64,
     #[prost(int64, tag = "4")]
     pub svid_not_after_ms: i64,
-    /// why it is not issued
+    /// why the SVID has not been issued
     #[prost(string, tag = "5")]
     pub svid_problem: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub serial: ::prost::alloc::string::String,
-    /// a shared entry that no local workload has used lately: it needs no SVID yet
+    /// a shared entry with no recent local use, so no SVID is needed yet
     #[prost(bool, tag = "7")]
     pub issued_on_first_use: bool,
 }

@@ -27,15 +27,15 @@ pub struct Head {
     pub cluster_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// commands that the state has applied
+    /// the number of commands applied to the state
     #[prost(uint64, tag = "4")]
     pub index: u64,
-    /// time of the last one
+    /// the time of the last applied command
     #[prost(int64, tag = "5")]
     pub known_until_ms: i64,
     #[prost(int64, tag = "6")]
     pub made_at_ms: i64,
-    /// version of the server that made it
+    /// version of the server that created the backup
     #[prost(string, tag = "7")]
     pub build: ::prost::alloc::string::String,
     #[prost(uint64, tag = "8")]
@@ -47,7 +47,7 @@ pub struct Head {
     #[prost(message, repeated, tag = "11")]
     pub data_keys: ::prost::alloc::vec::Vec<DataKey>,
 }
-/// Opens the vault's records.
+/// A key that decrypts vault records.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct DataKey {

@@ -15,7 +15,7 @@ pub struct BackupChunk {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfirmRestoreRequest {
-    /// Denials of the time that is lost, in their order, as a copy of the audit log has them.
+    /// The denials from the lost period, in order, taken from a copy of the audit log.
     #[prost(message, repeated, tag = "1")]
     pub denials: ::prost::alloc::vec::Vec<LostDenial>,
 }
@@ -26,19 +26,19 @@ pub struct LostDenial {
     pub action: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub subject: ::prost::alloc::string::String,
-    /// what became of a grant
+    /// the grant after a change
     #[prost(message, optional, tag = "3")]
     pub grant: ::core::option::Option<super::super::audit::v1::GrantChange>,
-    /// of an entry after a change
+    /// the entry's selectors after a change
     #[prost(string, repeated, tag = "4")]
     pub selectors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// how it stood with another trust domain
+    /// the federation after a change
     #[prost(message, optional, tag = "180")]
     pub federation: ::core::option::Option<super::super::audit::v1::FederationChange>,
-    /// when it happened: some denials end by themselves
+    /// the time of the event, because some denials expire
     #[prost(int64, tag = "181")]
     pub at_ms: i64,
-    /// the entry after a change, as far as every format records it
+    /// The entry after a change, limited to the fields that every format records.
     #[prost(message, optional, tag = "200")]
     pub entry: ::core::option::Option<super::super::audit::v1::EntryChange>,
     /// the whole change, from a log of format 7
@@ -57,7 +57,7 @@ pub struct ConfirmRestoreResponse {
     pub epoch: u64,
     #[prost(uint64, tag = "2")]
     pub applied_denials: u64,
-    /// the log does not say enough to repeat them
+    /// denials that the log records in too little detail to replay
     #[prost(message, repeated, tag = "3")]
     pub by_hand: ::prost::alloc::vec::Vec<LostDenial>,
 }
@@ -79,10 +79,10 @@ pub struct JoinRequest {
     pub api_address: ::prost::alloc::string::String,
     #[prost(bytes = "vec", tag = "7")]
     pub vault_public_key: ::prost::alloc::vec::Vec<u8>,
-    /// the newest that the server understands; 0: the first
+    /// the newest format that the server supports; 0: the first format
     #[prost(uint32, tag = "8")]
     pub format: u32,
-    /// The token is that of a Kubernetes service account, for the pod that the server runs in.
+    /// True if `token` is a Kubernetes service account token for the server's pod.
     #[prost(bool, tag = "150")]
     pub is_pod_token: bool,
 }
@@ -149,7 +149,7 @@ pub struct JoinTokenInfo {
     pub non_voter: bool,
     #[prost(string, tag = "4")]
     pub node_alias: ::prost::alloc::string::String,
-    /// the operator, if one created it
+    /// the operator who created the token, if any
     #[prost(string, tag = "5")]
     pub created_by: ::prost::alloc::string::String,
     #[prost(int64, tag = "6")]
@@ -170,19 +170,21 @@ pub struct RevokeJoinTokenResponse {}
 pub struct RemoveServerRequest {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// Somebody else may have its keys: the trust-domain key is replaced too. Can be said of a server that has left.
+    /// Marks the server's keys as compromised, which also rotates the trust-domain key. Can be set for a server that has
+    /// already left.
     #[prost(bool, tag = "2")]
     pub compromised: bool,
-    /// Also when too few of the other voters answer. It then stops issuing at once, and leaves when most of them are back.
+    /// Proceeds even if too few of the other voters are reachable. The server then stops issuing immediately, and leaves
+    /// once a majority of them is reachable.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
-/// False: it leaves as soon as most of the servers that stay answer.
+/// If `has_left` is false, the server leaves as soon as a majority of the remaining servers is reachable.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveServerResponse {
     #[prost(bool, tag = "1")]
     pub has_left: bool,
-    /// Agents whose configuration pins a trust-domain key that is to be replaced.
+    /// Agents whose configuration pins a trust-domain key that is due for rotation.
     #[prost(string, repeated, tag = "2")]
     pub pinned_agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// 0: an older release
@@ -230,23 +232,23 @@ pub struct Status {
     pub started_at_ms: i64,
     #[prost(bytes = "vec", tag = "18")]
     pub trust_domain_key_pin: ::prost::alloc::vec::Vec<u8>,
-    /// This server's clock beside the voters' median: unknown, good or skewed. While
-    /// it is not good, this server neither proposes, campaigns nor signs.
+    /// The state of this server's clock relative to the voters' median: unknown, good or skewed. Unless it is good, this
+    /// server does not propose, campaign or sign.
     #[prost(string, tag = "19")]
     pub clock: ::prost::alloc::string::String,
     /// positive: ahead; 0 while unknown
     #[prost(int64, tag = "20")]
     pub clock_offset_ms: i64,
-    /// of this server's clock; above 5000 nothing is issued
+    /// relative to this server's clock; issuance stops above 5000
     #[prost(uint64, tag = "21")]
     pub cluster_time_ahead_ms: u64,
-    /// whose state differs from this server's
+    /// members whose state differs from this server's
     #[prost(uint64, tag = "22")]
     pub differing_members: u64,
     /// of the log and the state
     #[prost(uint32, tag = "23")]
     pub format: u32,
-    /// the newest that every server understands; 0: one has not said
+    /// the newest format that all servers support; 0: a server has not reported
     #[prost(uint32, tag = "24")]
     pub understood_format: u32,
     #[prost(message, optional, tag = "50")]
@@ -256,7 +258,7 @@ pub struct Status {
     /// the last backup of the cluster; 0: none
     #[prost(int64, tag = "52")]
     pub backed_up_at_ms: i64,
-    /// why this server's last attempt to make one by itself failed; empty: it did not
+    /// why this server's last automatic backup failed; empty: no failure
     #[prost(string, tag = "56")]
     pub backup_problem: ::prost::alloc::string::String,
     /// servers of this cluster that run in another epoch
@@ -264,49 +266,49 @@ pub struct Status {
     pub other_parts: ::prost::alloc::vec::Vec<OtherPart>,
     #[prost(message, optional, tag = "90")]
     pub audit_log: ::core::option::Option<LogGrowth>,
-    /// the last one of authorities, if there was any
+    /// the most recent authority replacement, if any
     #[prost(message, optional, tag = "40")]
     pub replacement: ::core::option::Option<Replacement>,
     /// of the vault
     #[prost(uint32, tag = "41")]
     pub data_key_version: u32,
-    /// a server that was removed has it: it is being replaced
+    /// a removed server has the data key, so it is being rotated
     #[prost(bool, tag = "42")]
     pub data_key_outdated: bool,
-    /// the same of the trust-domain key
+    /// likewise for the trust-domain key
     #[prost(bool, tag = "43")]
     pub trust_domain_key_outdated: bool,
-    /// servers that have yet to take part in that
+    /// servers that the rotation is waiting for
     #[prost(string, repeated, tag = "44")]
     pub trust_domain_key_waits_for: ::prost::alloc::vec::Vec<
         ::prost::alloc::string::String,
     >,
-    /// agents whose configuration pins an earlier one; the first hundred
+    /// the first 100 agents whose configuration pins an earlier key
     #[prost(string, repeated, tag = "45")]
     pub outdated_pins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// that this server may have open
+    /// this server's open file limit
     #[prost(uint64, tag = "30")]
     pub open_files_max: u64,
     /// of the audit log
     #[prost(message, optional, tag = "60")]
     pub witnesses: ::core::option::Option<Witnesses>,
-    /// attested agents that keep a stream to a server, or should
+    /// attested agents that are expected to keep a stream open
     #[prost(uint64, tag = "75")]
     pub streaming_agents: u64,
-    /// those that have one now, to any server that answers
+    /// streaming agents that are connected to a reachable server
     #[prost(uint64, tag = "76")]
     pub connected_agents: u64,
-    /// critical actions without approval that nobody has confirmed yet
+    /// emergency actions that await confirmation
     #[prost(uint32, tag = "100")]
     pub unconfirmed_emergencies: u32,
-    /// those of them that somebody had to confirm by now
+    /// emergency actions past their confirmation deadline
     #[prost(uint32, tag = "101")]
     pub overdue_confirmations: u32,
     /// absent: not requested, or an older release
     #[prost(message, optional, tag = "200")]
     pub commit_probe: ::core::option::Option<CommitProbe>,
 }
-/// The result of committing an empty command through the server that responds.
+/// The result of committing an empty command through the responding server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitProbe {
     #[prost(bool, tag = "1")]
@@ -317,6 +319,8 @@ pub struct CommitProbe {
     #[prost(string, tag = "3")]
     pub error: ::prost::alloc::string::String,
 }
+/// understood_format: the newest supported format, or 0 if not reported recently; silent: has not responded to this
+/// server for several seconds.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {
     #[prost(uint64, tag = "1")]
@@ -346,7 +350,8 @@ pub struct Member {
     #[prost(message, optional, tag = "201")]
     pub replication: ::core::option::Option<Replication>,
 }
-/// What a server said of itself last; none: it has not yet, or is of an older release. Nothing is decided by it.
+/// A server's latest self-reported health, for information only. Absent if the server has not reported yet or runs an
+/// older release.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Health {
     /// its key-encryption key is missing
@@ -357,13 +362,13 @@ pub struct Health {
     pub clock: ::prost::alloc::string::String,
     #[prost(int64, tag = "3")]
     pub clock_offset_ms: i64,
-    /// of the file system with its data
+    /// on the file system of the data directory
     #[prost(uint64, tag = "4")]
     pub disk_free_bytes: u64,
-    /// 0: it does not tell
+    /// 0: not reported
     #[prost(uint64, tag = "5")]
     pub disk_size_bytes: u64,
-    /// that have a stream to it
+    /// agents with an open stream to the server
     #[prost(uint32, tag = "6")]
     pub agents: u32,
     #[prost(message, repeated, tag = "7")]
@@ -374,7 +379,7 @@ pub struct Health {
     /// to each other member; only the leader reports it
     #[prost(message, repeated, tag = "201")]
     pub replication: ::prost::alloc::vec::Vec<Replication>,
-    /// it has not heard from a quorum recently enough to sign
+    /// its last contact with a quorum is too old for it to sign
     #[prost(bool, tag = "202")]
     pub stale: bool,
     #[prost(message, optional, tag = "203")]
@@ -447,33 +452,33 @@ pub struct Replication {
     #[prost(uint64, optional, tag = "3")]
     pub lag_entries: ::core::option::Option<u64>,
 }
-/// The inputs of the forecast of when the audit log fills a server's disk.
+/// Inputs for forecasting when the audit log will fill a server's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditGrowth {
-    /// without single bursts; 0 while the log is too young to tell
+    /// excludes isolated bursts; 0 until the log has enough history
     #[prost(uint64, tag = "1")]
     pub leaves_per_day: u64,
     /// on disk, before it is erased
     #[prost(uint64, tag = "2")]
     pub bytes_per_leaf: u64,
-    /// those that are not erased yet
+    /// leaves that have not been erased yet
     #[prost(uint64, tag = "3")]
     pub retained_leaves: u64,
-    /// leaves are kept beyond their retention period, so that is not counted on
+    /// leaves are outliving their retention period, so the forecast ignores erasure
     #[prost(bool, tag = "4")]
     pub erasure_behind: bool,
 }
-/// What a server tries again and again without success.
+/// An operation that keeps failing on a server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Trouble {
     /// such as audit-sink
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// in words
+    /// a human-readable description
     #[prost(string, tag = "2")]
     pub what: ::prost::alloc::string::String,
 }
-/// A server that went on without this one, or that this one went on without.
+/// A server of this cluster that has diverged: either it continued without this server, or this server without it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OtherPart {
     #[prost(string, tag = "1")]
@@ -490,7 +495,7 @@ pub struct FinishUpgradeResponse {
     #[prost(uint32, tag = "1")]
     pub format: u32,
 }
-/// The audit log on this server's disk.
+/// The size and growth of the audit log on this server's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogGrowth {
     #[prost(uint64, tag = "1")]
@@ -520,16 +525,16 @@ pub struct ChangeSettingsRequest {
     pub jwt_issuer: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(bool, optional, tag = "7")]
     pub development: ::core::option::Option<bool>,
-    /// How long audit leaves say what they say; 0: for ever.
+    /// Retention periods for the content of audit events. 0 means forever.
     #[prost(uint64, optional, tag = "90")]
     pub keep_issuances_seconds: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "91")]
     pub keep_denials_seconds: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "92")]
     pub keep_changes_seconds: ::core::option::Option<u64>,
-    /// Where people sign in.
+    /// The OpenID Connect provider for operator sign-in.
     ///
-    /// empty: nowhere
+    /// empty: no provider
     #[prost(string, optional, tag = "80")]
     pub oidc_issuer: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(string, optional, tag = "81")]
@@ -543,7 +548,7 @@ pub struct ChangeSettingsRequest {
     pub oidc_second_factor_amr: ::core::option::Option<TextList>,
     #[prost(enumeration = "super::super::state::v1::JwtKey", optional, tag = "130")]
     pub jwt_key: ::core::option::Option<i32>,
-    /// 0: the usual
+    /// 0: the default
     #[prost(uint64, optional, tag = "131")]
     pub jwt_key_life_seconds: ::core::option::Option<u64>,
 }
@@ -552,7 +557,7 @@ pub struct TextList {
     #[prost(string, repeated, tag = "1")]
     pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Equal when there was nothing to change.
+/// `before` and `after` are equal if nothing changed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeSettingsResponse {
     #[prost(message, optional, tag = "1")]
@@ -560,7 +565,7 @@ pub struct ChangeSettingsResponse {
     #[prost(message, optional, tag = "2")]
     pub after: ::core::option::Option<super::super::state::v1::Settings>,
 }
-/// What is given changes, and nothing else.
+/// Only the fields that are set are updated.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeWitnessesRequest {
     #[prost(enumeration = "super::super::state::v1::WitnessMode", optional, tag = "1")]
@@ -578,12 +583,12 @@ pub struct ChangeWitnessesResponse {
     #[prost(message, optional, tag = "1")]
     pub witnesses: ::core::option::Option<Witnesses>,
 }
-/// How the witnesses of the audit log stand.
+/// The status of the audit log's witnesses.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Witnesses {
     #[prost(message, optional, tag = "1")]
     pub settings: ::core::option::Option<super::super::state::v1::WitnessSettings>,
-    /// what witnesses have to know
+    /// the verifier key to configure on witnesses
     #[prost(string, tag = "2")]
     pub log_vkey: ::prost::alloc::string::String,
     #[prost(int64, tag = "3")]
@@ -595,10 +600,10 @@ pub struct Witnesses {
     pub quorum_size: u64,
     #[prost(message, repeated, tag = "6")]
     pub witnesses: ::prost::alloc::vec::Vec<super::super::state::v1::WitnessReport>,
-    /// a quorum is missing for longer than the settings allow
+    /// the quorum has been missing for longer than the settings allow
     #[prost(bool, tag = "7")]
     pub is_late: bool,
-    /// for how long, by the cluster's time
+    /// how long the quorum has been missing, in cluster time
     #[prost(uint64, tag = "8")]
     pub missing_seconds: u64,
 }
@@ -641,7 +646,7 @@ pub struct RevokeAuthorityResponse {
     #[prost(message, optional, tag = "1")]
     pub authority: ::core::option::Option<super::super::state::v1::Authority>,
 }
-/// Kinds: all when there are none.
+/// An empty `kinds` selects all kinds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplaceAuthoritiesRequest {
     #[prost(enumeration = "super::super::state::v1::AuthorityKind", repeated, tag = "1")]
@@ -711,12 +716,12 @@ pub struct ControlReplacementResponse {
     #[prost(message, optional, tag = "1")]
     pub replacement: ::core::option::Option<Replacement>,
 }
-/// How the replacement of authorities stands.
+/// The status of an authority replacement.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Replacement {
     #[prost(int64, tag = "1")]
     pub started_at_ms: i64,
-    /// 0: under way
+    /// 0: in progress
     #[prost(int64, tag = "2")]
     pub ended_at_ms: i64,
     #[prost(bool, tag = "3")]
@@ -739,22 +744,22 @@ pub mod replacement {
         pub kind: i32,
         #[prost(enumeration = "Phase", tag = "2")]
         pub phase: i32,
-        /// empty: not made yet
+        /// empty: not created yet
         #[prost(string, tag = "3")]
         pub successor: ::prost::alloc::string::String,
-        /// authorities that are still to go
+        /// authorities that remain to be replaced
         #[prost(string, repeated, tag = "4")]
         pub replaced: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-        /// that count in this phase
+        /// agents that take part in this phase
         #[prost(uint64, tag = "5")]
         pub agents: u64,
-        /// that have done their part
+        /// agents that have completed this phase
         #[prost(uint64, tag = "6")]
         pub agents_done: u64,
-        /// agents and servers, the first of them
+        /// pending agents and servers; may be truncated
         #[prost(string, repeated, tag = "7")]
         pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-        /// when the part ends, as far as one can tell
+        /// estimated completion time
         #[prost(int64, tag = "8")]
         pub expected_by_ms: i64,
     }
@@ -772,13 +777,13 @@ pub mod replacement {
     #[repr(i32)]
     pub enum Phase {
         Unspecified = 0,
-        /// the next authority is made, and servers show that they can use it
+        /// the successor is created, and servers prove that they can sign with it
         Prepare = 1,
-        /// it is in the bundle, and agents acknowledge that
+        /// the successor is published, and agents acknowledge the bundle
         Activate = 2,
-        /// the old one signs nothing, and agents replace what it signed
+        /// the old authority stops signing, and agents renew its SVIDs
         Taint = 3,
-        /// the old one has left the bundle, or may stay until what it signed has expired
+        /// the old authority has left the bundle, or may remain until its SVIDs expire
         Done = 4,
     }
     impl Phase {
@@ -813,12 +818,12 @@ pub struct LocateAgentsRequest {
     #[prost(string, repeated, tag = "1")]
     pub agent_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Without the agents that the caller may not see.
+/// Omits agents that the caller is not authorized to see.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LocateAgentsResponse {
     #[prost(message, repeated, tag = "1")]
     pub agents: ::prost::alloc::vec::Vec<AgentSight>,
-    /// their agents may be connected
+    /// unreachable servers, to which agents may be connected
     #[prost(string, repeated, tag = "2")]
     pub silent_servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -826,10 +831,10 @@ pub struct LocateAgentsResponse {
 pub struct AgentSight {
     #[prost(string, tag = "1")]
     pub agent_id: ::prost::alloc::string::String,
-    /// the permanent ones, which entries have for its node
+    /// the node's permanent names, as used in entries
     #[prost(string, repeated, tag = "2")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// what the agent says its machine is called
+    /// the host name that the agent reports
     #[prost(string, tag = "3")]
     pub host: ::prost::alloc::string::String,
     /// 0: not known
@@ -837,7 +842,7 @@ pub struct AgentSight {
     pub last_seen_ms: i64,
     #[prost(bool, tag = "5")]
     pub connected: bool,
-    /// it is connected whenever it runs; SPIRE's agents are not
+    /// stays connected while running; false for SPIRE agents
     #[prost(bool, tag = "6")]
     pub streams: bool,
     #[prost(message, repeated, tag = "7")]
@@ -851,7 +856,7 @@ pub struct Namesake {
     #[prost(string, tag = "2")]
     pub agent_id: ::prost::alloc::string::String,
 }
-/// The changes are tried in the order of these fields.
+/// The changes are evaluated in the order of these fields.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckEntriesRequest {
     /// each an encoded spire.api.types.Entry
@@ -875,7 +880,7 @@ pub struct OtherChange {
 }
 /// Nested message and enum types in `OtherChange`.
 pub mod other_change {
-    /// When the change is tried, relative to the entries.
+    /// When the change is evaluated, relative to the entry changes.
     #[derive(
         Clone,
         Copy,
@@ -961,8 +966,8 @@ pub mod check_entries_response {
         pub agents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
 }
-/// Entries for a SPIFFE ID or that a selector set (nearly) matches, with the
-/// agents that may serve them.
+/// Queries the entries that have a SPIFFE ID, or that match or nearly match a selector set, and the agents authorized to
+/// serve them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExplainEntriesRequest {
     #[prost(string, tag = "1")]
@@ -1016,11 +1021,11 @@ pub struct ExplainAccessResponse {
     /// there are more paths than one response holds
     #[prost(bool, tag = "3")]
     pub truncated: bool,
-    /// that the holder of the identity reaches, such as "role admin"
+    /// privileges reachable from the identity, such as "role admin"
     #[prost(string, repeated, tag = "4")]
     pub privileges: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// One way to the target. The first step names who can take it.
+/// One path to the target. The first step identifies who can use it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AccessPath {
     #[prost(message, repeated, tag = "1")]
@@ -1031,22 +1036,22 @@ pub struct AccessStep {
     /// such as agent, join-token or entry
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// of that object
+    /// the object's ID
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
-    /// that is held after this step
+    /// the identity held after this step
     #[prost(string, tag = "3")]
     pub spiffe_id: ::prost::alloc::string::String,
-    /// that this step requires
+    /// the selectors that this step requires
     #[prost(message, repeated, tag = "4")]
     pub selectors: ::prost::alloc::vec::Vec<super::super::state::v1::Selector>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindEntriesRequest {
-    /// words, in upper or lower case; empty: all entries
+    /// case-insensitive search words; empty: all entries
     #[prost(string, tag = "1")]
     pub text: ::prost::alloc::string::String,
-    /// 0: as many as a page may have
+    /// 0: the maximum
     #[prost(int32, tag = "2")]
     pub page_size: i32,
     #[prost(string, tag = "3")]
@@ -1138,10 +1143,10 @@ pub struct CountIssuancesResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListExpiringRequest {
-    /// what ended earlier is left out; 0: also what ended just now
+    /// omits items that expired earlier; 0: the current time
     #[prost(int64, tag = "1")]
     pub since_ms: i64,
-    /// of each kind; 0: as many as an answer may have
+    /// per kind; 0: the maximum
     #[prost(uint32, tag = "2")]
     pub limit: u32,
 }
@@ -1155,16 +1160,16 @@ pub struct Expiring {
     /// entry, agent or join-token
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
-    /// of the entry; the agent's SPIFFE ID; the token as the audit log names it
+    /// the entry ID, the agent's SPIFFE ID, or the token's name in the audit log
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
-    /// that the entry gives; that entries have for the node, if any do
+    /// the entry's SPIFFE ID, or the ID that entries use for the node, if any
     #[prost(string, tag = "3")]
     pub spiffe_id: ::prost::alloc::string::String,
     #[prost(int64, tag = "4")]
     pub ends_at_ms: i64,
 }
-/// What a restore did about a denial that it could not replay exactly.
+/// How a restore handled a denial that it could not replay exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Remedy {
@@ -1365,7 +1370,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Join tokens of agents and servers that have not expired, ordered by hash. Never returns a token itself.
+        /// Lists unexpired agent and server join tokens, ordered by hash. Never returns the tokens themselves.
         pub async fn list_join_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::ListJoinTokensRequest>,
@@ -1392,7 +1397,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Invalidates an unused join token. Needs format 7.
+        /// Revokes an unused join token. Requires format 7.
         pub async fn revoke_join_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeJoinTokenRequest>,
@@ -1419,7 +1424,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Takes a server out for good, whether it runs or is lost.
+        /// Permanently removes a server, whether it is running or lost.
         pub async fn remove_server(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveServerRequest>,
@@ -1491,7 +1496,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Prepares a new authority now; activation stays gated.
+        /// Prepares a new authority immediately. The usual conditions for activation still apply.
         pub async fn prepare_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareAuthorityRequest>,
@@ -1518,8 +1523,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Withdraws an authority whose key may be known to others: it signs nothing
-        /// more, and whoever holds an SVID of it gets another.
+        /// Marks an authority as compromised. It stops signing, and the SVIDs that it signed are renewed.
         pub async fn taint_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::TaintAuthorityRequest>,
@@ -1546,8 +1550,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Takes a tainted authority, which another has replaced, out of the bundle:
-        /// what it signed verifies nowhere any more.
+        /// Removes a tainted, superseded authority from the bundle, so that the SVIDs it signed no longer verify.
         pub async fn revoke_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeAuthorityRequest>,
@@ -1574,8 +1577,8 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces the authorities of some kinds with everything that they signed, as one job of the cluster. The same
-        /// again while it runs changes nothing, but continues it if it is paused.
+        /// Starts a cluster job that replaces the authorities of the given kinds and everything that they signed. Repeating
+        /// the call has no effect while the job is running, and resumes the job if it is paused.
         pub async fn replace_authorities(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplaceAuthoritiesRequest>,
@@ -1679,7 +1682,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "CheckEntries"));
             self.inner.unary(req, path, codec).await
         }
-        /// Who can obtain an identity or a secret, and by which path.
+        /// Reports who can obtain an identity or a secret, and by which paths.
         pub async fn explain_access(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainAccessRequest>,
@@ -1704,7 +1707,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "ExplainAccess"));
             self.inner.unary(req, path, codec).await
         }
-        /// Which machines agents run on, and when a server last saw them.
+        /// Returns the host of each agent, and when a server last saw the agent.
         pub async fn locate_agents(
             &mut self,
             request: impl tonic::IntoRequest<super::LocateAgentsRequest>,
@@ -1729,7 +1732,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "LocateAgents"));
             self.inner.unary(req, path, codec).await
         }
-        /// Entries in which all the given words stand, in the order of their SPIFFE IDs.
+        /// Lists the entries that contain all the given words, ordered by SPIFFE ID.
         pub async fn find_entries(
             &mut self,
             request: impl tonic::IntoRequest<super::FindEntriesRequest>,
@@ -1754,7 +1757,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindEntries"));
             self.inner.unary(req, path, codec).await
         }
-        /// Agents that contain all the given words, ordered by SPIFFE ID, with their connection state.
+        /// Lists the agents that match all the given words, ordered by SPIFFE ID, with their connection state.
         pub async fn find_agents(
             &mut self,
             request: impl tonic::IntoRequest<super::FindAgentsRequest>,
@@ -1779,7 +1782,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FindAgents"));
             self.inner.unary(req, path, codec).await
         }
-        /// The number of SVIDs issued in each of a series of consecutive intervals.
+        /// Returns the number of SVIDs issued in each of a series of consecutive intervals.
         pub async fn count_issuances(
             &mut self,
             request: impl tonic::IntoRequest<super::CountIssuancesRequest>,
@@ -1806,7 +1809,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Which entries and join tokens end next, and the SVIDs of agents that have not renewed them in time.
+        /// Lists the entries and join tokens that expire next, and agent SVIDs that are overdue for renewal.
         pub async fn list_expiring(
             &mut self,
             request: impl tonic::IntoRequest<super::ListExpiringRequest>,
@@ -1831,8 +1834,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "ListExpiring"));
             self.inner.unary(req, path, codec).await
         }
-        /// Begins the newest format that every server understands, instead of a day after
-        /// the last one was upgraded. Older builds cannot join or start from then on.
+        /// Activates the newest format that all servers support now, rather than one day after the last server was upgraded.
+        /// Afterwards, older builds cannot join or start.
         pub async fn finish_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
@@ -1857,7 +1860,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "FinishUpgrade"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the settings that are given, for the whole cluster, and no others.
+        /// Updates the specified cluster-wide settings, and leaves the others unchanged.
         pub async fn change_settings(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeSettingsRequest>,
@@ -1884,7 +1887,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Changes who cosigns the audit log, and what follows when too few do.
+        /// Updates the audit log's witnesses, and the behavior when too few of them cosign.
         pub async fn change_witnesses(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeWitnessesRequest>,
@@ -1911,7 +1914,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Asks every server to reseal its vault. GetStatus shows the progress. Needs format 7.
+        /// Requests that every server reseal its vault. GetStatus reports the progress. Requires format 7.
         pub async fn migrate_kek(
             &mut self,
             request: impl tonic::IntoRequest<super::MigrateKekRequest>,
@@ -1936,7 +1939,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "MigrateKek"));
             self.inner.unary(req, path, codec).await
         }
-        /// The whole cluster with its keys, encrypted for the recipients.
+        /// Streams a backup of the whole cluster, including its keys, encrypted to the recipients.
         pub async fn create_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateBackupRequest>,
@@ -1961,7 +1964,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("mintmark.cluster.v1.Cluster", "CreateBackup"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Goes on from the present state, although agents remember a later one.
+        /// Continues from the current state, even though agents have observed a later state.
         pub async fn confirm_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
@@ -1988,7 +1991,7 @@ pub mod cluster_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// What ConfirmRestore would answer on a server's admin socket. Changes nothing.
+        /// Returns the response that ConfirmRestore would return on the admin socket, without changing anything.
         pub async fn preview_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
@@ -2037,7 +2040,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Join tokens of agents and servers that have not expired, ordered by hash. Never returns a token itself.
+        /// Lists unexpired agent and server join tokens, ordered by hash. Never returns the tokens themselves.
         fn list_join_tokens(
             &self,
             request: tonic::Request<super::ListJoinTokensRequest>,
@@ -2047,7 +2050,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Invalidates an unused join token. Needs format 7.
+        /// Revokes an unused join token. Requires format 7.
         fn revoke_join_token(
             &self,
             request: tonic::Request<super::RevokeJoinTokenRequest>,
@@ -2057,7 +2060,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Takes a server out for good, whether it runs or is lost.
+        /// Permanently removes a server, whether it is running or lost.
         fn remove_server(
             &self,
             request: tonic::Request<super::RemoveServerRequest>,
@@ -2079,7 +2082,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Prepares a new authority now; activation stays gated.
+        /// Prepares a new authority immediately. The usual conditions for activation still apply.
         fn prepare_authority(
             &self,
             request: tonic::Request<super::PrepareAuthorityRequest>,
@@ -2089,8 +2092,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Withdraws an authority whose key may be known to others: it signs nothing
-        /// more, and whoever holds an SVID of it gets another.
+        /// Marks an authority as compromised. It stops signing, and the SVIDs that it signed are renewed.
         fn taint_authority(
             &self,
             request: tonic::Request<super::TaintAuthorityRequest>,
@@ -2100,8 +2102,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Takes a tainted authority, which another has replaced, out of the bundle:
-        /// what it signed verifies nowhere any more.
+        /// Removes a tainted, superseded authority from the bundle, so that the SVIDs it signed no longer verify.
         fn revoke_authority(
             &self,
             request: tonic::Request<super::RevokeAuthorityRequest>,
@@ -2111,8 +2112,8 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Replaces the authorities of some kinds with everything that they signed, as one job of the cluster. The same
-        /// again while it runs changes nothing, but continues it if it is paused.
+        /// Starts a cluster job that replaces the authorities of the given kinds and everything that they signed. Repeating
+        /// the call has no effect while the job is running, and resumes the job if it is paused.
         fn replace_authorities(
             &self,
             request: tonic::Request<super::ReplaceAuthoritiesRequest>,
@@ -2147,35 +2148,35 @@ pub mod cluster_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::CheckEntriesResponse>, tonic::Status>,
         > + Send;
-        /// Who can obtain an identity or a secret, and by which path.
+        /// Reports who can obtain an identity or a secret, and by which paths.
         fn explain_access(
             &self,
             request: tonic::Request<super::ExplainAccessRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ExplainAccessResponse>, tonic::Status>,
         > + Send;
-        /// Which machines agents run on, and when a server last saw them.
+        /// Returns the host of each agent, and when a server last saw the agent.
         fn locate_agents(
             &self,
             request: tonic::Request<super::LocateAgentsRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::LocateAgentsResponse>, tonic::Status>,
         > + Send;
-        /// Entries in which all the given words stand, in the order of their SPIFFE IDs.
+        /// Lists the entries that contain all the given words, ordered by SPIFFE ID.
         fn find_entries(
             &self,
             request: tonic::Request<super::FindEntriesRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::FindEntriesResponse>, tonic::Status>,
         > + Send;
-        /// Agents that contain all the given words, ordered by SPIFFE ID, with their connection state.
+        /// Lists the agents that match all the given words, ordered by SPIFFE ID, with their connection state.
         fn find_agents(
             &self,
             request: tonic::Request<super::FindAgentsRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::FindAgentsResponse>, tonic::Status>,
         > + Send;
-        /// The number of SVIDs issued in each of a series of consecutive intervals.
+        /// Returns the number of SVIDs issued in each of a series of consecutive intervals.
         fn count_issuances(
             &self,
             request: tonic::Request<super::CountIssuancesRequest>,
@@ -2185,22 +2186,22 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Which entries and join tokens end next, and the SVIDs of agents that have not renewed them in time.
+        /// Lists the entries and join tokens that expire next, and agent SVIDs that are overdue for renewal.
         fn list_expiring(
             &self,
             request: tonic::Request<super::ListExpiringRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ListExpiringResponse>, tonic::Status>,
         > + Send;
-        /// Begins the newest format that every server understands, instead of a day after
-        /// the last one was upgraded. Older builds cannot join or start from then on.
+        /// Activates the newest format that all servers support now, rather than one day after the last server was upgraded.
+        /// Afterwards, older builds cannot join or start.
         fn finish_upgrade(
             &self,
             request: tonic::Request<super::FinishUpgradeRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::FinishUpgradeResponse>, tonic::Status>,
         > + Send;
-        /// Changes the settings that are given, for the whole cluster, and no others.
+        /// Updates the specified cluster-wide settings, and leaves the others unchanged.
         fn change_settings(
             &self,
             request: tonic::Request<super::ChangeSettingsRequest>,
@@ -2210,7 +2211,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Changes who cosigns the audit log, and what follows when too few do.
+        /// Updates the audit log's witnesses, and the behavior when too few of them cosign.
         fn change_witnesses(
             &self,
             request: tonic::Request<super::ChangeWitnessesRequest>,
@@ -2220,7 +2221,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Asks every server to reseal its vault. GetStatus shows the progress. Needs format 7.
+        /// Requests that every server reseal its vault. GetStatus reports the progress. Requires format 7.
         fn migrate_kek(
             &self,
             request: tonic::Request<super::MigrateKekRequest>,
@@ -2232,14 +2233,14 @@ pub mod cluster_server {
             >
             + Send
             + 'static;
-        /// The whole cluster with its keys, encrypted for the recipients.
+        /// Streams a backup of the whole cluster, including its keys, encrypted to the recipients.
         fn create_backup(
             &self,
             request: tonic::Request<super::CreateBackupRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<Self::CreateBackupStream>, tonic::Status>,
         > + Send;
-        /// Goes on from the present state, although agents remember a later one.
+        /// Continues from the current state, even though agents have observed a later state.
         fn confirm_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,
@@ -2249,7 +2250,7 @@ pub mod cluster_server {
                 tonic::Status,
             >,
         > + Send;
-        /// What ConfirmRestore would answer on a server's admin socket. Changes nothing.
+        /// Returns the response that ConfirmRestore would return on the admin socket, without changing anything.
         fn preview_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,

@@ -132,7 +132,7 @@ pub mod compliance_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Puts the hash of a report into the audit log, for whoever may read some of it.
+        /// Records a report's hash in the audit log. Available to any caller who can read part of the log.
         pub async fn record_report(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordReportRequest>,
@@ -159,7 +159,7 @@ pub mod compliance_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// A grant stays until its next review. One that does not exist any more stays gone.
+        /// Extends a grant until its next review. A deleted grant is not recreated.
         pub async fn confirm_grant(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmGrantRequest>,
@@ -212,7 +212,7 @@ pub mod compliance_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Adds a note, marks a duty as done, closes it.
+        /// Adds a note to an incident, marks a duty as done, or closes the incident.
         pub async fn change_incident(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeIncidentRequest>,
@@ -275,14 +275,14 @@ pub mod compliance_client {
 pub mod compliance_server {
     pub const SERVICE_NAME: &str = "mintmark.compliance.v1.Compliance";
     pub trait Compliance: Send + std::marker::Sync + 'static {
-        /// Puts the hash of a report into the audit log, for whoever may read some of it.
+        /// Records a report's hash in the audit log. Available to any caller who can read part of the log.
         fn record_report(
             &self,
             request: tonic::Request<super::RecordReportRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::RecordReportResponse>, tonic::Status>,
         > + Send;
-        /// A grant stays until its next review. One that does not exist any more stays gone.
+        /// Extends a grant until its next review. A deleted grant is not recreated.
         fn confirm_grant(
             &self,
             request: tonic::Request<super::ConfirmGrantRequest>,
@@ -298,7 +298,7 @@ pub mod compliance_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Adds a note, marks a duty as done, closes it.
+        /// Adds a note to an incident, marks a duty as done, or closes the incident.
         fn change_incident(
             &self,
             request: tonic::Request<super::ChangeIncidentRequest>,

@@ -7,7 +7,7 @@ pub struct ExchangeTokenRequest {
     /// for the key of the X.509-SVID
     #[prost(bytes = "vec", tag = "2")]
     pub csr: ::prost::alloc::vec::Vec<u8>,
-    /// empty: the only one that the token gives
+    /// empty: the only identity that the token matches
     #[prost(string, tag = "3")]
     pub spiffe_id: ::prost::alloc::string::String,
     /// a JWT-SVID for each
@@ -27,7 +27,7 @@ pub struct ExchangeTokenResponse {
     /// in the order of the audiences
     #[prost(string, repeated, tag = "4")]
     pub jwt_svids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// of the first that expires
+    /// the earliest expiry of the JWT-SVIDs
     #[prost(int64, tag = "5")]
     pub jwt_not_after_ms: i64,
 }
@@ -38,6 +38,7 @@ pub struct PutIssuerRequest {
     #[prost(bool, tag = "2")]
     pub replace: bool,
 }
+/// `parent_id` is the parent ID for entries that match the issuer's tokens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutIssuerResponse {
     #[prost(message, optional, tag = "1")]
@@ -61,14 +62,14 @@ pub struct ListIssuersResponse {
     #[prost(string, tag = "2")]
     pub trust_domain: ::prost::alloc::string::String,
 }
-/// Somebody whose tokens the cluster accepts.
+/// An issuer whose tokens the cluster accepts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TokenIssuer {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(enumeration = "TokenPlatform", tag = "2")]
     pub platform: i32,
-    /// the claim `iss`, letter by letter
+    /// must match the `iss` claim exactly
     #[prost(string, tag = "3")]
     pub url: ::prost::alloc::string::String,
     /// the claim `aud`
@@ -77,36 +78,37 @@ pub struct TokenIssuer {
     /// a JWK Set; empty: the issuer publishes its keys
     #[prost(bytes = "vec", tag = "5")]
     pub keys: ::prost::alloc::vec::Vec<u8>,
-    /// For TOKEN_PLATFORM_OTHER, both sorted and without duplicates: claims of which an entry names at least one, and
-    /// others that it can name.
+    /// For TOKEN_PLATFORM_OTHER. An entry must select on at least one of `owner_claims`, and may also select on `claims`.
+    /// Both lists are sorted and have no duplicates.
     #[prost(string, repeated, tag = "6")]
     pub owner_claims: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "7")]
     pub claims: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// A token that was exchanged. The cluster remembers it until it has expired.
+/// A token that has been exchanged. The record is retained until the token expires.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SpentToken {
-    /// of all that is signed in it
+    /// hash of the token's signed content
     #[prost(bytes = "vec", tag = "1")]
     pub sha256: ::prost::alloc::vec::Vec<u8>,
     #[prost(int64, tag = "2")]
     pub until_ms: i64,
     #[prost(int64, tag = "3")]
     pub at_ms: i64,
-    /// of the key that the SVID is for
+    /// hash of the SVID's key
     #[prost(bytes = "vec", tag = "4")]
     pub key_sha256: ::prost::alloc::vec::Vec<u8>,
-    /// the entry that gives the identity
+    /// the matching entry
     #[prost(string, tag = "5")]
     pub entry_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub entry_revision: u64,
 }
-/// A person lets a program act for them at one service. It ends with the person's session at the latest.
+/// A user's permission for a workload to act on their behalf with one service. It expires no later than the user's
+/// session.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Delegation {
-    /// the person
+    /// the delegating user
     #[prost(string, tag = "1")]
     pub operator_id: ::prost::alloc::string::String,
     /// SPIFFE ID
@@ -116,24 +118,24 @@ pub struct Delegation {
     pub audience: ::prost::alloc::string::String,
     #[prost(int64, tag = "4")]
     pub until_ms: i64,
-    /// the beginning of the session
+    /// the start of the session
     #[prost(int64, tag = "5")]
     pub signed_in_at_ms: i64,
     /// since format 7: only workloads of these entries get tokens
     #[prost(string, repeated, tag = "6")]
     pub entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The person is the caller.
+/// The caller is the delegating user.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateDelegationRequest {
     #[prost(string, tag = "1")]
     pub program: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub audience: ::prost::alloc::string::String,
-    /// 0: with the session
+    /// 0: when the session expires
     #[prost(int64, tag = "3")]
     pub until_ms: i64,
-    /// empty: the program's entries, without temporary ones if it has others
+    /// empty: the workload's entries, excluding temporary entries if it has others
     #[prost(string, repeated, tag = "4")]
     pub entry_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -141,7 +143,7 @@ pub struct CreateDelegationRequest {
 pub struct CreateDelegationResponse {
     #[prost(message, optional, tag = "1")]
     pub delegation: ::core::option::Option<Delegation>,
-    /// of the person: the program asks for a token with this ID
+    /// the user's SPIFFE ID, which the workload specifies in token requests
     #[prost(string, tag = "2")]
     pub spiffe_id: ::prost::alloc::string::String,
 }
@@ -152,6 +154,7 @@ pub struct ListDelegationsResponse {
     #[prost(message, repeated, tag = "1")]
     pub delegations: ::prost::alloc::vec::Vec<Delegation>,
 }
+/// Empty audience: all delegations to this workload.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndDelegationRequest {
     #[prost(string, tag = "1")]
@@ -161,7 +164,7 @@ pub struct EndDelegationRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndDelegationResponse {}
-/// What the replicated state has about tokens of others.
+/// The replicated state for token exchange.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TokenExchanges {
     #[prost(message, repeated, tag = "1")]
@@ -169,7 +172,7 @@ pub struct TokenExchanges {
     #[prost(message, repeated, tag = "2")]
     pub spent: ::prost::alloc::vec::Vec<SpentToken>,
 }
-/// What kind of tokens an issuer makes: which claims say whose they are.
+/// The type of tokens that an issuer produces, which determines the claims that identify their owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TokenPlatform {
@@ -286,7 +289,7 @@ pub mod exchange_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Gives an SVID for a token of an issuer that the cluster knows. Each token counts once.
+        /// Issues an SVID in exchange for a token from a registered issuer. Each token can be used once.
         pub async fn exchange_token(
             &mut self,
             request: impl tonic::IntoRequest<super::ExchangeTokenRequest>,
@@ -313,7 +316,7 @@ pub mod exchange_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Adds an issuer, or replaces the one with its name.
+        /// Adds an issuer, or replaces the issuer of the same name.
         pub async fn put_issuer(
             &mut self,
             request: impl tonic::IntoRequest<super::PutIssuerRequest>,
@@ -388,7 +391,8 @@ pub mod exchange_client {
                 .insert(GrpcMethod::new("mintmark.exchange.v1.Exchange", "ListIssuers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets a program get tokens that say that it acts for the caller, who is a person. The same again changes when it ends.
+        /// Allows a workload to obtain tokens on behalf of the caller, who must be a user. Repeating the call updates the
+        /// expiry.
         pub async fn create_delegation(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateDelegationRequest>,
@@ -415,7 +419,7 @@ pub mod exchange_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// The caller's own.
+        /// Lists the caller's delegations.
         pub async fn list_delegations(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDelegationsRequest>,
@@ -475,14 +479,14 @@ pub mod exchange_client {
 pub mod exchange_server {
     pub const SERVICE_NAME: &str = "mintmark.exchange.v1.Exchange";
     pub trait Exchange: Send + std::marker::Sync + 'static {
-        /// Gives an SVID for a token of an issuer that the cluster knows. Each token counts once.
+        /// Issues an SVID in exchange for a token from a registered issuer. Each token can be used once.
         fn exchange_token(
             &self,
             request: tonic::Request<super::ExchangeTokenRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ExchangeTokenResponse>, tonic::Status>,
         > + Send;
-        /// Adds an issuer, or replaces the one with its name.
+        /// Adds an issuer, or replaces the issuer of the same name.
         fn put_issuer(
             &self,
             request: tonic::Request<super::PutIssuerRequest>,
@@ -501,7 +505,8 @@ pub mod exchange_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::ListIssuersResponse>, tonic::Status>,
         > + Send;
-        /// Lets a program get tokens that say that it acts for the caller, who is a person. The same again changes when it ends.
+        /// Allows a workload to obtain tokens on behalf of the caller, who must be a user. Repeating the call updates the
+        /// expiry.
         fn create_delegation(
             &self,
             request: tonic::Request<super::CreateDelegationRequest>,
@@ -511,7 +516,7 @@ pub mod exchange_server {
                 tonic::Status,
             >,
         > + Send;
-        /// The caller's own.
+        /// Lists the caller's delegations.
         fn list_delegations(
             &self,
             request: tonic::Request<super::ListDelegationsRequest>,

@@ -7,10 +7,10 @@ pub struct Invitation {
     pub trust_domain: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub endpoint: ::core::option::Option<super::super::state::v1::BundleEndpoint>,
-    /// For profile https_spiffe: the certificates in DER that vouch for the endpoint when it is asked first.
+    /// For profile https_spiffe: the DER certificates that authenticate the endpoint on the first fetch.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// when the last of them ends; 0: it has no end
+    /// the latest expiry of these certificates; 0: no expiry
     #[prost(int64, tag = "4")]
     pub valid_until_ms: i64,
 }
@@ -39,8 +39,8 @@ pub struct OwnBundle {
     /// how long a new authority is published before it signs; 0: no partner polls
     #[prost(uint64, tag = "2")]
     pub activation_delay_seconds: u64,
-    /// Partners can authenticate the endpoint whichever authority is active: it has a Web PKI certificate, or the bundle
-    /// contains an upstream root.
+    /// True if partners can authenticate the endpoint regardless of which authority is active, because it has a Web PKI
+    /// certificate or the bundle contains an upstream root.
     #[prost(bool, tag = "3")]
     pub has_stable_anchor: bool,
 }
@@ -72,15 +72,15 @@ pub struct Domain {
     pub jwt_authorities: u32,
     #[prost(int64, tag = "7")]
     pub bundle_changed_at_ms: i64,
-    /// when the endpoint answered last; 0: not yet
+    /// the last successful fetch; 0: none yet
     #[prost(int64, tag = "8")]
     pub fetched_at_ms: i64,
-    /// why it could not be used the last time
+    /// why the last fetch failed
     #[prost(string, tag = "9")]
     pub problem: ::prost::alloc::string::String,
     #[prost(int64, tag = "10")]
     pub failing_since_ms: i64,
-    /// that federate with it
+    /// entries that federate with the trust domain
     #[prost(uint64, tag = "11")]
     pub entries: u64,
     /// keys of its bundle that workloads do not receive, each with the reason
@@ -168,7 +168,7 @@ pub mod federation_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// What another trust domain needs to federate with this one.
+        /// Returns the information that another trust domain needs to federate with this trust domain.
         pub async fn get_invitation(
             &mut self,
             request: impl tonic::IntoRequest<super::GetInvitationRequest>,
@@ -192,7 +192,7 @@ pub mod federation_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// The trust domains that this one federates with, and how their bundles stand.
+        /// Lists the federated trust domains and the status of their bundles.
         pub async fn list_domains(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDomainsRequest>,
@@ -219,7 +219,7 @@ pub mod federation_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a federation: workloads lose the bundle at once.
+        /// Removes a federation. The bundle is withdrawn from workloads immediately.
         pub async fn remove_domain(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveDomainRequest>,
@@ -253,21 +253,21 @@ pub mod federation_client {
 pub mod federation_server {
     pub const SERVICE_NAME: &str = "mintmark.federation.v1.Federation";
     pub trait Federation: Send + std::marker::Sync + 'static {
-        /// What another trust domain needs to federate with this one.
+        /// Returns the information that another trust domain needs to federate with this trust domain.
         fn get_invitation(
             &self,
             request: tonic::Request<super::GetInvitationRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::Invitation>, tonic::Status>,
         > + Send;
-        /// The trust domains that this one federates with, and how their bundles stand.
+        /// Lists the federated trust domains and the status of their bundles.
         fn list_domains(
             &self,
             request: tonic::Request<super::ListDomainsRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ListDomainsResponse>, tonic::Status>,
         > + Send;
-        /// Ends a federation: workloads lose the bundle at once.
+        /// Removes a federation. The bundle is withdrawn from workloads immediately.
         fn remove_domain(
             &self,
             request: tonic::Request<super::RemoveDomainRequest>,

@@ -3,16 +3,16 @@
 pub struct GetStatusRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStatusResponse {
-    /// 0: nobody has a role by a grant
+    /// 0: role grants are not enabled
     #[prost(int64, tag = "1")]
     pub governed_since_ms: i64,
-    /// that give a role now
+    /// active grants
     #[prost(uint64, tag = "2")]
     pub grants: u64,
-    /// that gave one until their review was due
+    /// grants that lapsed because their review was overdue
     #[prost(uint64, tag = "3")]
     pub lapsed_grants: u64,
-    /// with a session
+    /// operators with a session
     #[prost(uint64, tag = "4")]
     pub operators: u64,
     #[prost(uint64, tag = "5")]
@@ -21,6 +21,7 @@ pub struct GetStatusResponse {
     #[prost(string, repeated, tag = "6")]
     pub admin_entries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
+/// The caller generates the grant's ID, here and in PutGrantRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EnableRequest {
     #[prost(message, optional, tag = "1")]
@@ -203,7 +204,7 @@ pub mod governance_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// From here on roles can be granted. The first grant is an admin's. Only at a server's private socket.
+        /// Enables role grants. The first grant must be for an admin. Available only on the admin socket.
         pub async fn enable(
             &mut self,
             request: impl tonic::IntoRequest<super::EnableRequest>,
@@ -225,7 +226,7 @@ pub mod governance_client {
                 .insert(GrpcMethod::new("mintmark.governance.v1.Governance", "Enable"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes a grant, or puts it in the place of the one with its id: so a request can be repeated.
+        /// Creates a grant, or replaces the grant with the same ID, so the call is idempotent.
         pub async fn put_grant(
             &mut self,
             request: impl tonic::IntoRequest<super::PutGrantRequest>,
@@ -330,7 +331,7 @@ pub mod governance_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Nothing is answered any more, open streams included, until somebody resumes the operator.
+        /// Rejects all of the operator's calls, including open streams, until the operator is resumed.
         pub async fn suspend_operator(
             &mut self,
             request: impl tonic::IntoRequest<super::SuspendOperatorRequest>,
@@ -402,14 +403,14 @@ pub mod governance_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::GetStatusResponse>, tonic::Status>,
         > + Send;
-        /// From here on roles can be granted. The first grant is an admin's. Only at a server's private socket.
+        /// Enables role grants. The first grant must be for an admin. Available only on the admin socket.
         fn enable(
             &self,
             request: tonic::Request<super::EnableRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::EnableResponse>, tonic::Status>,
         > + Send;
-        /// Makes a grant, or puts it in the place of the one with its id: so a request can be repeated.
+        /// Creates a grant, or replaces the grant with the same ID, so the call is idempotent.
         fn put_grant(
             &self,
             request: tonic::Request<super::PutGrantRequest>,
@@ -434,7 +435,7 @@ pub mod governance_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::ListOperatorsResponse>, tonic::Status>,
         > + Send;
-        /// Nothing is answered any more, open streams included, until somebody resumes the operator.
+        /// Rejects all of the operator's calls, including open streams, until the operator is resumed.
         fn suspend_operator(
             &self,
             request: tonic::Request<super::SuspendOperatorRequest>,

@@ -153,7 +153,8 @@ pub mod kubernetes_clusters_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Connects a cluster, or replaces its assignment. Entries of its resources that are no longer allowed are deleted.
+        /// Connects a cluster, or replaces its assignment. Deletes entries from its custom resources that are no longer
+        /// allowed.
         pub async fn connect_cluster(
             &mut self,
             request: impl tonic::IntoRequest<super::ConnectClusterRequest>,
@@ -180,7 +181,7 @@ pub mod kubernetes_clusters_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Ordered by name.
+        /// Lists the connected clusters, ordered by name.
         pub async fn list_clusters(
             &mut self,
             request: impl tonic::IntoRequest<super::ListClustersRequest>,
@@ -247,14 +248,15 @@ pub mod kubernetes_clusters_client {
 pub mod kubernetes_clusters_server {
     pub const SERVICE_NAME: &str = "mintmark.kubernetes.v1.KubernetesClusters";
     pub trait KubernetesClusters: Send + std::marker::Sync + 'static {
-        /// Connects a cluster, or replaces its assignment. Entries of its resources that are no longer allowed are deleted.
+        /// Connects a cluster, or replaces its assignment. Deletes entries from its custom resources that are no longer
+        /// allowed.
         fn connect_cluster(
             &self,
             request: tonic::Request<super::ConnectClusterRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ClusterInfo>, tonic::Status>,
         > + Send;
-        /// Ordered by name.
+        /// Lists the connected clusters, ordered by name.
         fn list_clusters(
             &self,
             request: tonic::Request<super::ListClustersRequest>,

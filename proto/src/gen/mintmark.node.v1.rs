@@ -159,7 +159,7 @@ pub mod nodes_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Enrols up to 1,000 TPMs, all or none. One that is already enrolled under the same name is skipped.
+        /// Atomically enrols up to 1,000 TPMs. Skips TPMs that are already enrolled under the same name.
         pub async fn create_tpm_enrolments(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTpmEnrolmentsRequest>,
@@ -210,7 +210,7 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "GetTpmEnrolment"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ordered by hash.
+        /// Lists the enrolments, ordered by hash.
         pub async fn list_tpm_enrolments(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTpmEnrolmentsRequest>,
@@ -235,7 +235,7 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "ListTpmEnrolments"));
             self.inner.unary(req, path, codec).await
         }
-        /// Also evicts the machine's agent, unless it is banned.
+        /// Deletes an enrolment, and evicts the node's agent unless it is banned.
         pub async fn delete_tpm_enrolment(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteTpmEnrolmentRequest>,
@@ -260,7 +260,7 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("mintmark.node.v1.Nodes", "DeleteTpmEnrolment"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets a cloud VM join once more with evidence that can be replayed, and evicts the agent that joined that way.
+        /// Allows a cloud VM to join once more with replayable evidence, and evicts the agent that previously joined that way.
         pub async fn readmit_instance(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadmitInstanceRequest>,
@@ -292,7 +292,7 @@ pub mod nodes_client {
 pub mod nodes_server {
     pub const SERVICE_NAME: &str = "mintmark.node.v1.Nodes";
     pub trait Nodes: Send + std::marker::Sync + 'static {
-        /// Enrols up to 1,000 TPMs, all or none. One that is already enrolled under the same name is skipped.
+        /// Atomically enrols up to 1,000 TPMs. Skips TPMs that are already enrolled under the same name.
         fn create_tpm_enrolments(
             &self,
             request: tonic::Request<super::CreateTpmEnrolmentsRequest>,
@@ -308,7 +308,7 @@ pub mod nodes_server {
         ) -> impl Future<
             Output = Result<tonic::Response<super::TpmEnrolmentInfo>, tonic::Status>,
         > + Send;
-        /// Ordered by hash.
+        /// Lists the enrolments, ordered by hash.
         fn list_tpm_enrolments(
             &self,
             request: tonic::Request<super::ListTpmEnrolmentsRequest>,
@@ -318,7 +318,7 @@ pub mod nodes_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Also evicts the machine's agent, unless it is banned.
+        /// Deletes an enrolment, and evicts the node's agent unless it is banned.
         fn delete_tpm_enrolment(
             &self,
             request: tonic::Request<super::DeleteTpmEnrolmentRequest>,
@@ -328,7 +328,7 @@ pub mod nodes_server {
                 tonic::Status,
             >,
         > + Send;
-        /// Lets a cloud VM join once more with evidence that can be replayed, and evicts the agent that joined that way.
+        /// Allows a cloud VM to join once more with replayable evidence, and evicts the agent that previously joined that way.
         fn readmit_instance(
             &self,
             request: tonic::Request<super::ReadmitInstanceRequest>,

@@ -13,7 +13,7 @@ pub struct GetNonceResponse {
     pub token_endpoint: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "5")]
     pub scopes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// that a browser comes back to; 0: any
+    /// the port for the browser redirect; 0: any
     #[prost(uint32, tag = "6")]
     pub callback_port: u32,
 }
@@ -22,7 +22,7 @@ pub struct GetNonceResponse {
 pub struct SignInByTokenRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub nonce: ::prost::alloc::vec::Vec<u8>,
-    /// Its claim `nonce` is SHA-256(nonce || SubjectPublicKeyInfo of the CSR) in base64url without padding.
+    /// Its `nonce` claim must be SHA-256(nonce || SubjectPublicKeyInfo of the CSR), in unpadded base64url.
     #[prost(string, tag = "2")]
     pub id_token: ::prost::alloc::string::String,
     #[prost(bytes = "vec", tag = "3")]
@@ -39,10 +39,10 @@ pub struct SignInByKeyRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct RenewRequest {
-    /// The last SVID of the session, the leaf first. The CSR has the same key.
+    /// The session's last SVID, leaf first. The CSR must use the same key.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub certificate_chain: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// a new one
+    /// a new ID token
     #[prost(string, tag = "2")]
     pub id_token: ::prost::alloc::string::String,
     #[prost(bytes = "vec", tag = "3")]
@@ -55,7 +55,7 @@ pub struct Session {
     pub certificate_chain: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(string, tag = "2")]
     pub spiffe_id: ::prost::alloc::string::String,
-    /// sign in again then
+    /// when the operator must sign in again
     #[prost(int64, tag = "3")]
     pub session_until_ms: i64,
 }
@@ -73,13 +73,13 @@ pub struct WhoAmIResponse {
     /// What the caller may do, such as "tenant /acme" or "admin".
     #[prost(string, repeated, tag = "2")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// what the sign-in showed
+    /// the selectors from the sign-in
     #[prost(string, repeated, tag = "3")]
     pub selectors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// 0: no session
     #[prost(int64, tag = "4")]
     pub session_until_ms: i64,
-    /// what the provider calls the caller, if that is known
+    /// the caller's name at the identity provider, if known
     #[prost(string, tag = "5")]
     pub name: ::prost::alloc::string::String,
 }
@@ -110,7 +110,7 @@ pub struct CreateKeyRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct CreateKeyResponse {
-    /// told once
+    /// returned only once
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -124,7 +124,7 @@ pub struct RotateKeyRequest {
     pub id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub life_seconds: u64,
-    /// how long the secrets before stay good
+    /// how long the previous secrets remain valid
     #[prost(uint64, tag = "3")]
     pub overlap_seconds: u64,
 }
@@ -148,7 +148,7 @@ pub struct Key {
     pub id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub label: ::prost::alloc::string::String,
-    /// of each secret that is good
+    /// the expiry of each valid secret
     #[prost(int64, repeated, tag = "3")]
     pub until_ms: ::prost::alloc::vec::Vec<i64>,
     /// 0: never, or long ago
@@ -236,7 +236,7 @@ pub mod sign_in_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The provider to sign in at, and a nonce for one sign-in on this server.
+        /// Returns the identity provider's settings, and a nonce for one sign-in on this server.
         pub async fn get_nonce(
             &mut self,
             request: impl tonic::IntoRequest<super::GetNonceRequest>,
@@ -261,7 +261,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "GetNonce"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives an SVID for an ID token that was made for the key in the CSR.
+        /// Issues an SVID in exchange for an ID token that is bound to the key in the CSR.
         pub async fn sign_in_by_token(
             &mut self,
             request: impl tonic::IntoRequest<super::SignInByTokenRequest>,
@@ -283,7 +283,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignInByToken"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives an SVID for an API key.
+        /// Issues an SVID in exchange for an API key.
         pub async fn sign_in_by_key(
             &mut self,
             request: impl tonic::IntoRequest<super::SignInByKeyRequest>,
@@ -305,7 +305,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignInByKey"));
             self.inner.unary(req, path, codec).await
         }
-        /// The next SVID of a session, once the provider has agreed again. The last one may have expired.
+        /// Renews a session's SVID, given a new ID token from the provider. The previous SVID may have expired.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -327,7 +327,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "Renew"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends the caller's session everywhere.
+        /// Terminates the caller's session on all servers.
         pub async fn sign_out(
             &mut self,
             request: impl tonic::IntoRequest<super::SignOutRequest>,
@@ -352,7 +352,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "SignOut"));
             self.inner.unary(req, path, codec).await
         }
-        /// Who the caller is to this cluster, and what it may do.
+        /// Returns the caller's identity and roles.
         pub async fn who_am_i(
             &mut self,
             request: impl tonic::IntoRequest<super::WhoAmIRequest>,
@@ -374,7 +374,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "WhoAmI"));
             self.inner.unary(req, path, codec).await
         }
-        /// What providers call operators. For those who see everything.
+        /// Lists the operators' names as reported by identity providers. Requires unrestricted read access.
         pub async fn list_names(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNamesRequest>,
@@ -399,7 +399,7 @@ pub mod sign_in_client {
                 .insert(GrpcMethod::new("mintmark.signin.v1.SignIn", "ListNames"));
             self.inner.unary(req, path, codec).await
         }
-        /// Forgets a name for good. The operator's id stays in the audit log, and is nobody's from then on.
+        /// Permanently erases a name. The operator's ID remains in the audit log, but no longer identifies a person.
         pub async fn erase_name(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseNameRequest>,
@@ -527,56 +527,56 @@ pub mod sign_in_client {
 pub mod sign_in_server {
     pub const SERVICE_NAME: &str = "mintmark.signin.v1.SignIn";
     pub trait SignIn: Send + std::marker::Sync + 'static {
-        /// The provider to sign in at, and a nonce for one sign-in on this server.
+        /// Returns the identity provider's settings, and a nonce for one sign-in on this server.
         fn get_nonce(
             &self,
             request: tonic::Request<super::GetNonceRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::GetNonceResponse>, tonic::Status>,
         > + Send;
-        /// Gives an SVID for an ID token that was made for the key in the CSR.
+        /// Issues an SVID in exchange for an ID token that is bound to the key in the CSR.
         fn sign_in_by_token(
             &self,
             request: tonic::Request<super::SignInByTokenRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::Session>, tonic::Status>,
         > + Send;
-        /// Gives an SVID for an API key.
+        /// Issues an SVID in exchange for an API key.
         fn sign_in_by_key(
             &self,
             request: tonic::Request<super::SignInByKeyRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::Session>, tonic::Status>,
         > + Send;
-        /// The next SVID of a session, once the provider has agreed again. The last one may have expired.
+        /// Renews a session's SVID, given a new ID token from the provider. The previous SVID may have expired.
         fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::Session>, tonic::Status>,
         > + Send;
-        /// Ends the caller's session everywhere.
+        /// Terminates the caller's session on all servers.
         fn sign_out(
             &self,
             request: tonic::Request<super::SignOutRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::SignOutResponse>, tonic::Status>,
         > + Send;
-        /// Who the caller is to this cluster, and what it may do.
+        /// Returns the caller's identity and roles.
         fn who_am_i(
             &self,
             request: tonic::Request<super::WhoAmIRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::WhoAmIResponse>, tonic::Status>,
         > + Send;
-        /// What providers call operators. For those who see everything.
+        /// Lists the operators' names as reported by identity providers. Requires unrestricted read access.
         fn list_names(
             &self,
             request: tonic::Request<super::ListNamesRequest>,
         ) -> impl Future<
             Output = Result<tonic::Response<super::ListNamesResponse>, tonic::Status>,
         > + Send;
-        /// Forgets a name for good. The operator's id stays in the audit log, and is nobody's from then on.
+        /// Permanently erases a name. The operator's ID remains in the audit log, but no longer identifies a person.
         fn erase_name(
             &self,
             request: tonic::Request<super::EraseNameRequest>,
