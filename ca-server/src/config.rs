@@ -118,7 +118,7 @@ pub struct RawListen {
     pub advertise_api: Option<String>,
     /// Raft, `host:port`; default `0.0.0.0:8082`.
     pub peer: Option<String>,
-    /// How other servers reach it; default: `peer`.
+    /// Address advertised to other servers; default: `peer`.
     pub advertise_peer: Option<String>,
     /// Admin socket; default: `private/admin.sock` in `data_dir`.
     pub admin_socket: Option<PathBuf>,
@@ -158,7 +158,7 @@ pub struct RawTtl {
     pub x509_svid: Option<String>,
     /// JWT-SVIDs; default 5m.
     pub jwt_svid: Option<String>,
-    /// Agents' SVIDs; default: as `x509_svid`.
+    /// TTL of agent SVIDs; default: same as `x509_svid`.
     pub agent_svid: Option<String>,
 }
 

@@ -92,7 +92,7 @@ impl HealthReporter {
 #[derive(Default)]
 struct GrowthMeter {
     growth: Option<AuditGrowth>,
-    /// When it was taken, and with which retention period.
+    /// When the measurement was taken, and the retention period at that time.
     taken: Option<(Instant, Option<Duration>)>,
 }
 

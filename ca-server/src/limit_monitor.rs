@@ -24,7 +24,7 @@ const CONNECTION_LIMITS: [(&str, &str); 5] = [
     ("identity", limits::PER_IDENTITY),
 ];
 
-/// IDs of troubles, as `mintmark doctor` knows them.
+/// Problem IDs, as used by `mintmark doctor`.
 const CONNECTION_LIMIT: &str = "connection-limit";
 const CONNECTION_OVERLOAD: &str = "connection-overload";
 const RATE_LIMIT: &str = "rate-limit";

@@ -169,7 +169,7 @@ pub struct GaugeReadings {
     /// Last log entry.
     pub last_log_index: u64,
     pub links: LinkStatistics,
-    /// Leaves of the audit log.
+    /// Number of leaves in the audit log.
     pub audit_leaves: u64,
     /// Size of the audit log on disk.
     pub audit_bytes: u64,
@@ -191,7 +191,7 @@ pub struct GaugeReadings {
     pub unconfirmed_emergencies: usize,
     /// Time since a quorum of witnesses cosigned the audit log, or 0 if no witness quorum is required.
     pub witness_quorum_age: Duration,
-    /// Whether that is longer than the cluster allows.
+    /// Whether `witness_quorum_age` exceeds the cluster's limit.
     pub is_witness_quorum_late: bool,
     pub disk_space: DiskSpace,
     /// Whether the vault is sealed.
@@ -199,7 +199,7 @@ pub struct GaugeReadings {
     pub clock_state: ClockState,
     /// How far the cluster's time is ahead of this server's clock.
     pub cluster_time_ahead: Duration,
-    /// Members whose state differs from this one's.
+    /// Number of members whose state has diverged from this server's.
     pub differing_members: usize,
     /// Servers of this cluster that run in another epoch.
     pub servers_in_other_epochs: usize,

@@ -64,7 +64,7 @@ pub struct RequestGuard {
     /// Evaluates the site's policy.
     policy_evaluator: PolicyEvaluator,
     denials: DenialRecorder,
-    /// Queues and sheds requests that cost cryptography.
+    /// Queues and sheds requests that require cryptographic operations.
     pub admission: Admission,
     limiters: RateLimiters,
     query_limiter: CallerQueryLimiter,
@@ -389,7 +389,7 @@ impl RequestGuard {
     /// Returns [`ApiError::StaleState`] after one second without a quorum.
     pub fn check_roles_fresh(&self, permit: &Permit) -> Result<(), ApiError> {
         match permit.is_granted_by_role() {
-            // Distance does not relax this limit.
+            // This limit is not relaxed for distant servers.
             true => Self::fresh_within(self.consensus.state_age(), ROLES_STALE_AFTER),
             false => Ok(()),
         }
@@ -460,7 +460,7 @@ impl RequestGuard {
     /// Checks that `id`, taken from the request's `field`, is an agent ID in our trust domain.
     ///
     /// # Errors
-    /// Fails if it is not.
+    /// Fails if `id` is not an agent ID in this trust domain.
     pub fn check_agent_in_trust_domain(
         &self,
         field: &'static str,

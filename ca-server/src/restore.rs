@@ -58,7 +58,7 @@ impl From<StoreError> for RestoreError {
 #[derive(Debug)]
 pub struct SurvivingServer {
     pub node_id: u64,
-    /// The state after its whole Raft log.
+    /// The state after applying the server's entire Raft log.
     pub state: State,
     pub pin: TrustDomainKeyPin,
 }
@@ -164,7 +164,7 @@ impl RestorableBackup {
 /// Checks that a backup belongs to the configured trust domain.
 ///
 /// # Errors
-/// [`RestoreError::TrustDomainMismatch`], which names both.
+/// Returns [`RestoreError::TrustDomainMismatch`] with both trust domain names.
 pub fn check_trust_domain(
     verified: VerifiedBackup,
     config: &Config,

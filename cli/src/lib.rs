@@ -26,6 +26,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
+use command::context::ContextCommand;
 use command::report::ReportCommand;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::{Output, OutputFormat, print_error};
@@ -87,6 +88,11 @@ fn parse() -> Result<Cli, clap::Error> {
     }
     let connect = &mut cli.global.args;
     connect.is_identity_from_flag = is_asked_for("identity");
+    // Variables select the target of a command. They must not be saved as if they were the fields to update.
+    if matches!(cli.command, Command::Context(ContextCommand::Update { .. })) {
+        connect.identity.take_if(|_| !is_asked_for("identity"));
+        connect.servers.retain(|_| is_asked_for("server"));
+    }
     if connect.targets_local_cluster() && !is_asked_for("server") && !is_asked_for("context") {
         connect.servers.clear();
         connect.context = None;

@@ -137,7 +137,7 @@ pub async fn fetch_obstacles(id: &str, context: &ClientContext) -> Vec<wire::Obs
         .await
     {
         Ok(response) => response.into_inner().obstacles,
-        // Servers of 0.3 cannot tell.
+        // Version 0.3 servers do not support this check.
         Err(status) if status.code() == tonic::Code::Unimplemented => Vec::new(),
         Err(status) => {
             print_note(&format!(

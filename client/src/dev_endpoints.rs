@@ -40,7 +40,7 @@ pub struct ServerEndpoint {
     pub name: String,
     /// gRPC address.
     pub api: String,
-    /// Address for other servers.
+    /// The address that other servers connect to.
     pub peer: String,
     pub admin_socket: PathBuf,
     /// Address for health probes and metrics.

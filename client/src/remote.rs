@@ -50,7 +50,7 @@ impl ConnectArgs {
 
 /// A context as loaded from the store.
 pub struct StoredContext {
-    /// The store that holds it.
+    /// The store that contains this context.
     pub contexts: Contexts,
     pub name: ContextName,
     pub cluster: ClusterContext,

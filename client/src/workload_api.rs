@@ -17,9 +17,9 @@ use crate::failure::{Exit, Failure};
 pub enum IdentityChoice {
     /// The first identity returned by the agent.
     First,
-    /// The one with this SPIFFE ID.
+    /// The identity with this SPIFFE ID.
     Id(SpiffeId),
-    /// The one with this hint.
+    /// The identity with this hint.
     Hint(String),
 }
 

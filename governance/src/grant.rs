@@ -31,15 +31,15 @@ random_id! {
 pub struct Grant {
     /// The ID of the grant.
     pub id: GrantId,
-    /// The selectors that a caller must all have.
+    /// The selectors that a caller must match, all of which are required.
     pub who: Selectors,
     /// The granted role.
     pub role: OperatorRole,
     /// Where it applies.
     pub scope: Scope,
-    /// When it expires; `None` if it never does.
+    /// When the grant expires, or `None` if it has no expiry.
     pub until: Option<Timestamp>,
-    /// When it lapses unless a review confirms it.
+    /// When the grant lapses unless it is confirmed in a review.
     pub review_by: Option<Timestamp>,
     /// The justification, such as a ticket number.
     pub basis: String,

@@ -176,7 +176,7 @@ pub enum IdTokenError {
         /// In bytes.
         length: usize,
     },
-    /// It is not a signed token.
+    /// The input is not a signed token.
     #[error("ID token is not a signed JWT")]
     Malformed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// `alg` is `none`, symmetric or unknown.
@@ -184,7 +184,7 @@ pub enum IdTokenError {
         "ID token uses the unsupported algorithm {found:?}; expected RS, ES or PS with 256, 384 or 512"
     )]
     UnsupportedAlgorithm {
-        /// Algorithm that the token names.
+        /// The algorithm specified in the token.
         found: String,
     },
     /// The token has the wrong type, or requires a critical extension.
@@ -194,7 +194,7 @@ pub enum IdTokenError {
         found: String,
     },
     /// None of the provider's known keys matches the token.
-    #[error("ID token is signed by the key {kid:?}, which the provider does not publish")]
+    #[error("ID token is signed with key {kid:?}, which is not in the provider's JWKS")]
     UnknownKey {
         /// The token's key ID.
         kid: String,

@@ -89,7 +89,7 @@ pub struct WorkloadSecret {
     pub version: u64,
     /// When the value last changed.
     pub changed_at: Timestamp,
-    /// Entries whose workloads get the value.
+    /// The entries whose workloads receive the value.
     pub entry_ids: BTreeSet<EntryId>,
 }
 

@@ -171,7 +171,7 @@ impl ManualClock {
         self.set(self.now().saturating_add(duration));
     }
 
-    /// Simulates a suspension of the host.
+    /// Simulates a host suspend.
     pub fn sleep(&self, duration: Duration) {
         self.slept_ms.fetch_add(millis(duration), Ordering::SeqCst);
         self.advance(duration);

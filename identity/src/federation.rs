@@ -146,9 +146,9 @@ impl FromStr for EndpointUrl {
 /// How the server of a bundle endpoint is authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointProfile {
-    /// By a Web PKI certificate for its host name.
+    /// Authenticated by a Web PKI certificate for the endpoint's host name.
     HttpsWeb,
-    /// By an X.509-SVID with this ID.
+    /// Authenticated by an X.509-SVID with this ID.
     HttpsSpiffe(SpiffeId),
 }
 
@@ -207,7 +207,7 @@ pub enum EndpointProfileError {
 /// The endpoint at which a trust domain serves its bundle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BundleEndpoint {
-    /// Where the bundle is fetched.
+    /// The URL from which the bundle is fetched.
     pub url: EndpointUrl,
     /// How the server is authenticated.
     pub profile: EndpointProfile,
@@ -218,7 +218,7 @@ pub struct BundleEndpoint {
 pub enum BundleFreshness {
     /// Nothing has changed.
     Same,
-    /// It replaces the stored bundle.
+    /// The fetched bundle is newer and replaces the stored bundle.
     Newer,
     /// The fetched bundle replaces the stored bundle, but reuses its sequence number in violation of the specification.
     ChangedWithSameSequence,

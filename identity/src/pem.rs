@@ -20,7 +20,7 @@ pub const CERTIFICATE_LABEL: &str = "CERTIFICATE";
 /// The label of a private key in PKCS#8.
 pub const PRIVATE_KEY_LABEL: &str = "PRIVATE KEY";
 
-/// The labels under which certificates are read.
+/// The labels accepted when parsing certificates.
 const CERTIFICATE_LABELS: [&str; 3] =
     [CERTIFICATE_LABEL, "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
 

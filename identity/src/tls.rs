@@ -41,7 +41,7 @@ pub trait SvidSource: Send + Sync + fmt::Debug {
 
 /// Supplies the trust bundles. Queried on every handshake.
 pub trait BundleSource: Send + Sync + fmt::Debug {
-    /// The bundles to verify with now.
+    /// Returns the current trust bundles.
     fn bundles(&self) -> Arc<BundleSet>;
 }
 

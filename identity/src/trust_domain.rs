@@ -31,7 +31,7 @@ impl TrustDomain {
     /// Parses user input that is either a bare name or a SPIFFE ID, with or without a path.
     ///
     /// # Errors
-    /// If `text` is neither.
+    /// If `text` is neither a trust domain name nor a SPIFFE ID.
     pub fn from_id_or_name(text: &str) -> Result<Self, SpiffeIdError> {
         if text.contains(":/") {
             return SpiffeId::parse(text).map(|id| id.trust_domain().clone());

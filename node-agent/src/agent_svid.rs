@@ -180,7 +180,7 @@ async fn lapsed(step: IdentityStep, identity: Option<&StoredIdentity>, now: Time
         return std::future::pending().await;
     };
     let left = own.svid.validity().not_after.since(now);
-    // It is still valid at `not_after` itself.
+    // The SVID is still valid at exactly `not_after`.
     let left = left.saturating_add(Duration::from_millis(1));
     tokio::time::sleep(left.max(RETRY_FIRST)).await;
 }

@@ -53,7 +53,7 @@ codes! {
     STATEMENT_REFUSED = 2023;
     /// No server is reachable.
     NO_SERVER = 2024;
-    /// A socket or address cannot be listened on.
+    /// The agent cannot listen on a socket or address.
     CANNOT_LISTEN = 2025;
     /// The data directory belongs to another agent or trust domain, or is in use.
     DATA_DIR_FOREIGN = 2026;

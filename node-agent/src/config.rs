@@ -106,7 +106,7 @@ pub struct RawConfig {
     pub probes_address: Option<String>,
     /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Option<DurationText>,
-    /// Time allowed for running requests at shutdown.
+    /// Grace period for in-flight requests at shutdown.
     pub drain_grace: Option<DurationText>,
     /// Claims of foreign tokens that `ValidateJWTSVID` passes on.
     pub allowed_foreign_jwt_claims: Vec<String>,
@@ -132,11 +132,11 @@ impl std::fmt::Debug for RawConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawLimits {
-    /// Open streams of one user.
+    /// Maximum open streams per user.
     pub streams_per_uid: Option<usize>,
     /// Connections to the public socket.
     pub connections: Option<usize>,
-    /// Connections of one user.
+    /// Maximum connections per user.
     pub connections_per_uid: Option<usize>,
     /// X.509-SVIDs cached without an open stream.
     pub x509_svids: Option<usize>,
@@ -144,7 +144,7 @@ pub struct RawLimits {
     pub jwt_svids: Option<usize>,
     /// New JWT-SVIDs per second, per user.
     pub jwt_svids_per_second_per_uid: Option<u32>,
-    /// Open streams of one broker.
+    /// Maximum open streams per broker.
     pub streams_per_broker: Option<usize>,
     /// Requests per second, per broker.
     pub requests_per_second_per_broker: Option<u32>,
@@ -164,9 +164,9 @@ pub struct RawCsi {
 pub struct RawSds {
     /// Name of the first identity.
     pub default_svid_name: Option<String>,
-    /// Name of the own trust domain's bundle.
+    /// Resource name for the local trust domain's bundle.
     pub default_bundle_name: Option<String>,
-    /// Name of all bundles together.
+    /// Resource name for the combination of all bundles.
     pub default_all_bundles_name: Option<String>,
     /// Never use Envoy's SPIFFE validator.
     pub disable_spiffe_cert_validation: Option<bool>,

@@ -17,13 +17,13 @@ use crate::{cache::state::AgentDenial, code};
 pub const SVID_SUPERSEDED_CODE: &str = "MM-1106";
 /// Error code for an agent SVID that the server cannot verify.
 const SVID_UNVERIFIABLE_CODE: &str = "MM-1104";
-/// The code of a request that a server shed.
+/// The error code returned when a server sheds a request.
 const OVERLOADED_CODE: &str = "MM-1311";
 /// Upper limit on retry hints, so that a faulty server cannot delay an agent indefinitely.
 const RETRY_HINT_MAX: Duration = Duration::from_secs(30);
 /// Domain of our error details.
 const ERROR_DOMAIN: &str = "mintmark";
-/// Domain of the reasons that the Broker API names.
+/// Error domain for the reasons defined by the Broker API.
 const SPIFFE_DOMAIN: &str = "spiffe.io";
 
 /// Builds a status with a stable code appended to the message.
@@ -132,7 +132,7 @@ pub fn no_identity() -> Status {
 
 /// Rejects a broker's request with a reason defined by the Broker API (section 4.8).
 fn about_workload(grpc: Code, code: code::Code, reason: &str, text: &str) -> Status {
-    // Clients may look at the first one only.
+    // Clients may inspect only the first reason.
     let reasons = [
         (SPIFFE_DOMAIN, reason.to_owned()),
         (ERROR_DOMAIN, code.to_string()),
@@ -263,7 +263,7 @@ pub(crate) mod tests {
         Status::with_details(status.code(), code, packed.encode_to_vec().into())
     }
 
-    /// The status of a request that a server shed.
+    /// The status returned when a server sheds a request.
     pub(crate) fn overloaded(delay: Duration) -> Status {
         with_hint(OVERLOADED_CODE, delay)
     }

@@ -47,7 +47,7 @@ pub struct HealthMonitor {
     lacks_svids: bool,
     /// The latest expiry of any workload SVID at the previous check.
     last_expiry: Option<Timestamp>,
-    /// The current causes of unreadiness.
+    /// The current reasons why the agent is not ready.
     causes: BTreeMap<&'static str, PendingCondition>,
 }
 

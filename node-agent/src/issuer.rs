@@ -37,9 +37,9 @@ pub struct IssuedChain {
 pub struct IssuedToken {
     /// The compact JWS.
     pub token: String,
-    /// The key that signed it.
+    /// The key that signed the token.
     pub authority_id: String,
-    /// Its `iss`; empty if it has none.
+    /// The token's `iss` claim, or empty if absent.
     pub issuer: String,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,

@@ -83,7 +83,7 @@ impl Listeners {
     /// Binds all listeners.
     ///
     /// # Errors
-    /// Returns a [`ListenError`], in which case none stays bound.
+    /// Returns a [`ListenError`], in which case no listener remains bound.
     pub async fn bind(host: &Host, config: &Config) -> Result<Self, ListenError> {
         let listen = |place: String| move |source: io::Error| ListenError { place, source };
         let network = &host.network;
@@ -264,7 +264,7 @@ fn limits(config: &Config) -> GrpcLimits {
         flow_control_window_bytes: WINDOW,
         connections: ConnectionLimits {
             max_connections: places,
-            // One user may take at most half.
+            // A single user may use at most half of the connections.
             max_connections_per_uid: limits.connections_per_uid.min(places / 2).max(1),
             max_request_bytes: all.max(8 * CONNECTION_BYTES),
             max_request_bytes_per_client: bytes(of_user).max(2 * CONNECTION_BYTES),

@@ -113,7 +113,7 @@ impl AttestedCaller {
         (&self.selectors, represented.map(|one| &one.selectors))
     }
 
-    /// The selectors whose entries decide what this caller gets.
+    /// The selectors used to match entries for this caller.
     #[must_use]
     pub fn watched_selectors(&self) -> Selectors {
         let (own, represented) = self.all_selectors();
@@ -377,7 +377,7 @@ impl<R: MessageRenderer> StateFollower<R> {
             Some(failure) if now >= self.opened_at + DEFAULT_IDENTITY_GRACE => {
                 Err(grpc_status::svid_not_ready(&failure.problem))
             }
-            // A failed issuance wakes no stream.
+            // A failed issuance does not wake any stream.
             _ => Ok(RenderOutcome::Waiting(now + PENDING_GRACE)),
         }
     }
@@ -400,7 +400,7 @@ impl<R: MessageRenderer> StateFollower<R> {
             PENDING_GRACE
         };
         let (now, deadline) = (tokio::time::Instant::now(), self.opened_at + grace);
-        // A failed issuance wakes no stream.
+        // A failed issuance does not wake any stream.
         (now < deadline).then(|| deadline.min(now + PENDING_GRACE))
     }
 

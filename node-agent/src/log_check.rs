@@ -314,7 +314,7 @@ impl AuditLogChecker {
         }
     }
 
-    /// The public key of the log of this epoch.
+    /// Returns the audit log's public key for this epoch.
     async fn log_key(&self, server: &Address, epoch: u64) -> Result<String, String> {
         let mut known = self.log_key.lock().await;
         if let Some((of, key)) = &*known

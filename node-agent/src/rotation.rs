@@ -285,7 +285,7 @@ impl SvidRotation {
             );
             self.cache.update(|state| {
                 for (id, serial) in &bad {
-                    // It may have been renewed during the check.
+                    // The SVID may have been renewed during the check.
                     if state
                         .svids
                         .get(id)

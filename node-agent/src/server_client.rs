@@ -60,7 +60,7 @@ struct KnownServers {
     connections: Connections,
     /// The server of the open update stream.
     stream_server: Option<Address>,
-    /// Where that stream should move.
+    /// The server that the update stream should move to.
     move_target: Option<Address>,
 }
 

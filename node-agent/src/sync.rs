@@ -738,7 +738,7 @@ type Search = std::pin::Pin<Box<dyn Future<Output = Option<Box<OpenStream>>> + S
 struct ServerSearch {
     /// A search for any server that is not stale. It continues until it finds one.
     fresh: Option<Search>,
-    /// For one particular server, once.
+    /// A single attempt to connect to a specific server.
     target: Option<(Address, Search)>,
 }
 

@@ -87,7 +87,7 @@ fn judge(
     })
 }
 
-/// Whether an SVID that was accepted once still verifies.
+/// Returns true if a previously accepted SVID still verifies.
 #[must_use]
 pub fn still_verifies(svid: &CachedSvid, bundles: &BundleSet, now: Timestamp) -> bool {
     verify(&svid.chain, bundles, now).is_ok()

@@ -87,11 +87,11 @@ pub enum KeyAttributes {
 /// The known status of the PIN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Login {
-    /// It was not presented.
+    /// The PIN was not presented.
     NotAttempted,
-    /// The token accepted it.
+    /// The token accepted the PIN.
     Accepted,
-    /// The token rejected it.
+    /// The token rejected the PIN.
     Rejected,
     /// The login failed for another reason, and may have counted as an attempt.
     Unknown,

@@ -181,7 +181,7 @@ fn follow(parent_process: ParentProcess, trigger: DrainTrigger, grace: Duration,
 /// logging is set up. Do not call it otherwise, because the file may be a pipe that can be read only once.
 #[must_use]
 pub fn log_format_from_file(disk: &dyn Disk, path: &Path) -> LogFormat {
-    /// The part that all daemons' configurations share.
+    /// The settings common to all daemon configurations.
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct File {

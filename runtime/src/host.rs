@@ -33,7 +33,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Returns the real machine.
+    /// Returns a host backed by the operating system.
     #[must_use]
     pub fn os() -> Self {
         Self {

@@ -64,7 +64,7 @@ impl std::fmt::Debug for HttpServer {
 /// The ALPN identifier of HTTP/1.1.
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// The media type with which scrapers request OpenMetrics.
+/// The media type that scrapers use to request OpenMetrics.
 const OPEN_METRICS: &str = "application/openmetrics-text";
 
 /// Default timeout for the start of a response.

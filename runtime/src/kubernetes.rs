@@ -89,7 +89,7 @@ impl KubernetesAccess {
     /// Validates a kubeconfig and the files that it references, without contacting the cluster or running a plugin.
     ///
     /// # Errors
-    /// If no request could be sent with it.
+    /// Fails if the kubeconfig cannot be used to send requests.
     pub fn check(&self, disk: &dyn Disk) -> Result<(), KubernetesError> {
         let (Self::Kubeconfig(path)
         | Self::SelfContainedKubeconfig(path)
@@ -339,7 +339,7 @@ impl KubernetesClient {
     /// Adds the explanation to a failed TLS handshake.
     fn explained(&self, client: &HttpClient, error: HttpError) -> HttpError {
         let address = match (&client.target, &self.access) {
-            // The kubelet attestor has advice of its own.
+            // The kubelet attestor provides its own advice.
             (_, KubernetesAccess::Direct(_))
             | (DialTarget::Unix(_) | DialTarget::UnixOfUser(..), _) => return error,
             (DialTarget::Tcp { address, .. }, _) => address,

@@ -209,12 +209,12 @@ pub struct SocketPermissions {
 }
 
 impl SocketPermissions {
-    /// Every local user may connect: the Workload API.
+    /// Accessible to all local users. Used for the Workload API.
     pub const PUBLIC: Self = Self {
         socket: 0o777,
         directory: 0o755,
     };
-    /// Only our own user (and root) may connect: administration.
+    /// Accessible only to this process's user and root. Used for administration.
     pub const PRIVATE: Self = Self {
         socket: 0o600,
         directory: 0o700,

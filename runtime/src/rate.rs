@@ -80,7 +80,7 @@ impl RateLimiter {
     /// Checks that the caller has a token, without taking it.
     ///
     /// # Errors
-    /// The wait until it has one.
+    /// Returns the time until a token is available.
     pub fn check(&self, caller: &str) -> Result<(), Duration> {
         let per_second = f64::from(self.rate.per_second.max(1));
         self.with_tokens(caller, per_second, |tokens| {

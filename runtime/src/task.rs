@@ -45,7 +45,7 @@ struct RunningTasks {
 
 struct Task {
     name: &'static str,
-    /// Missing only for the moment between registering and spawning.
+    /// `None` only briefly, between registration and spawning.
     abort: Option<AbortHandle>,
 }
 
@@ -216,7 +216,7 @@ impl Tasks {
         names
     }
 
-    /// Waits until no task runs. Cancel safe.
+    /// Waits until all tasks have finished. Cancel safe.
     pub async fn wait_until_all_ended(&self) {
         let mut changes = self.0.changed.subscribe();
         loop {

@@ -31,11 +31,11 @@ const RETRY_HINT_MAX: Duration = Duration::from_secs(10);
 /// The order in which queued work is started. Callers with the same priority are served round-robin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// Before other authenticated work.
+    /// Runs before other authenticated work.
     Urgent,
     /// After urgent work.
     Normal,
-    /// Only while no other authenticated work waits.
+    /// Runs only when no other authenticated work is waiting.
     Deferrable,
     /// Receives a quarter of the capacity while authenticated work is waiting, so that neither kind can starve the
     /// other.
@@ -45,7 +45,7 @@ pub enum Priority {
 /// The limits of a [`WorkQueue`], in the same units as the cost of its work.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkQueueLimits {
-    /// Work starts while less than this is in progress.
+    /// New work starts only while the work in progress is below this limit.
     pub capacity: usize,
     /// Maximum capacity that a single slot can consume. Even a large job uses only one thread, so it must leave
     /// capacity for other work.
@@ -77,7 +77,7 @@ struct QueueState {
     next_waiter: u64,
     /// Unauthenticated work goes next while this is positive.
     unauthenticated_credit: i64,
-    /// Since when the queue has not been empty.
+    /// When the queue last became non-empty.
     congested_since: Option<Instant>,
     /// Moving average of the time that one unit of work takes at full load.
     unit_time: Duration,

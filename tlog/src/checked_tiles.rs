@@ -138,7 +138,7 @@ impl CheckedTiles {
     /// Verifies the edge tiles, which must be given in the order of [`edge_tiles`].
     ///
     /// # Errors
-    /// If they do not hash to the checkpoint's root.
+    /// Fails if the tiles do not hash to the checkpoint's root.
     pub fn open(
         checkpoint: &Checkpoint,
         edge_tile_hashes: Vec<Vec<Hash>>,

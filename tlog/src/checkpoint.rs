@@ -50,7 +50,7 @@ pub enum OpenCheckpointError {
     /// The signed text is not a checkpoint.
     #[error("the signed note is not a checkpoint")]
     Checkpoint(#[source] CheckpointError),
-    /// It is another log's checkpoint.
+    /// The checkpoint belongs to a different log.
     #[error("the checkpoint belongs to another log")]
     OriginMismatch,
 }

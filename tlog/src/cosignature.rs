@@ -39,7 +39,7 @@ pub enum CosignatureError {
 /// An error extracting a cosignature from a witness's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum WitnessResponseError {
-    /// It is not a list of signature lines.
+    /// The response is not a list of signature lines.
     #[error("the response is not a list of signature lines")]
     Malformed(#[source] NoteError),
     /// The witness's cosignature is missing or invalid.

@@ -46,7 +46,7 @@ pub enum OfflineProofError {
     /// The header is wrong, or the text is too long.
     #[error("not a C2SP tlog-proof")]
     InvalidHeader,
-    /// The extra data are not base64, or empty.
+    /// The extra data is empty or not valid base64.
     #[error("the `extra` line is malformed")]
     InvalidExtraData,
     /// The index is missing, or not a decimal number without leading zeros.

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::tree::{HASH_LENGTH, Hash};
 
-/// Hashes (or entries) of a full tile.
+/// Number of hashes (or entries) in a full tile.
 pub const TILE_WIDTH: u64 = 256;
 
 /// Number of tree levels spanned by one tile level. Equal to log2 of [`TILE_WIDTH`].
@@ -33,7 +33,7 @@ pub struct TileId {
     pub level: TileLevel,
     /// Position in its level.
     pub index: u64,
-    /// Hashes or entries in it: 1 to 256.
+    /// Number of hashes or entries in the tile, from 1 to 256.
     pub width: u16,
 }
 

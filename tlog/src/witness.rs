@@ -50,7 +50,7 @@ pub enum AddCheckpointError {
     /// empty line.
     #[error("the consistency proof is malformed, or has no empty line after it")]
     MalformedProof,
-    /// The rest is not a signed note.
+    /// The remainder of the request is not a signed note.
     #[error("the checkpoint is not a signed note")]
     Note(#[source] NoteError),
 }
@@ -70,7 +70,7 @@ pub enum CosignRefusal {
     /// The old size does not match the witness's last checkpoint.
     #[error("the last cosigned checkpoint has tree size {size}")]
     OldSizeMismatch {
-        /// Leaves of the last checkpoint that it cosigned.
+        /// The tree size of the last checkpoint that the witness cosigned.
         size: u64,
     },
     /// The log presented two different trees of the same size.

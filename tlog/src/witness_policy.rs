@@ -29,9 +29,9 @@ const NONE: &[u8] = b"none";
 /// A log that the policy accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyLog {
-    /// Its public key, named by its origin.
+    /// The log's public key, whose name is the log's origin.
     pub key: NoteVerifier,
-    /// Its URL, if the policy gives one.
+    /// The URL, if the policy specifies one.
     pub url: Option<String>,
 }
 
@@ -98,10 +98,10 @@ pub enum PolicyProblem {
     /// The key already appears on an earlier line.
     #[error("an earlier line has the same key")]
     DuplicateKey,
-    /// A name that is taken, or `none`.
+    /// The name is already in use, or is `none`.
     #[error("the name is taken")]
     NameTaken,
-    /// A name that no earlier line defines.
+    /// The name is not defined on an earlier line.
     #[error("no earlier line defines that name")]
     UnknownName,
     /// The name is already a member of a group.

@@ -73,7 +73,7 @@ async fn serve(source: X509Source, address: String) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Each request knows who sent it.
+/// Each request carries the client's identity.
 fn log_client(request: Request<()>) -> Result<Request<()>, Status> {
     if let Some(client) = request.extensions().get::<SpiffeId>() {
         println!("{client} asks");

@@ -83,7 +83,7 @@ impl AxumListener for Clients {
                 let peer = client.peer().clone();
                 (client, peer)
             }
-            // The runtime shuts down.
+            // The runtime is shutting down.
             None => std::future::pending().await,
         }
     }

@@ -310,7 +310,7 @@ enum PermitBasis {
     Roles(RoleHolder),
 }
 
-/// An identity that has roles from grants.
+/// An identity that has been granted roles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RoleHolder {
     id: SpiffeId,

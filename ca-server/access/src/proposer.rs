@@ -7,7 +7,7 @@ use mintmark_proto::mintmark::raft::v1::Actor;
 pub struct ApprovalHeaders {
     /// The idempotency key, which becomes the ID of the approval request.
     pub idempotency_key: Option<[u8; 16]>,
-    /// The reason that approvers are shown.
+    /// The reason shown to approvers.
     pub reason: String,
     /// Whether the action is executed immediately, subject to later confirmation.
     pub emergency: bool,

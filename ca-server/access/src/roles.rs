@@ -238,9 +238,9 @@ actions! {
     LocateAgents = "mintmark.cluster.LocateAgents", ADMINS, Read;
     /// Explain which entries match.
     ExplainEntries = "mintmark.cluster.ExplainEntries", ADMINS, Read;
-    /// Try changes to entries without making them.
+    /// Validate changes to entries without applying them.
     CheckEntries = "mintmark.cluster.CheckEntries", ADMINS, Read;
-    /// Shows who can obtain an identity or a secret.
+    /// Show who can obtain an identity or a secret.
     ExplainAccess = "mintmark.cluster.ExplainAccess", ADMINS, Read;
     /// Search entries by keyword.
     FindEntries = "mintmark.cluster.FindEntries", ADMINS, Read;

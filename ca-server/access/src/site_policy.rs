@@ -52,7 +52,7 @@ pub struct PolicyReview {
     pub errors: Vec<String>,
     /// Parts that have no effect, or can never match.
     pub warnings: Vec<String>,
-    /// Calls that fail on a server of release 0.3.
+    /// Calls that fail on a version 0.3 server.
     pub newer_calls: Vec<String>,
 }
 

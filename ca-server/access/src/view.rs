@@ -25,7 +25,7 @@ use mintmark_state::{Holder, NodeNameConflict, Privilege, State, Step, Target};
 pub struct VisiblePath<'a> {
     /// `None` if the path starts outside the caller's scopes.
     pub origin: Option<Origin<'a>>,
-    /// In the order in which the origin takes them.
+    /// The steps of the path, in order from the origin.
     pub steps: Vec<Step<'a>>,
 }
 
@@ -37,7 +37,7 @@ pub struct ScopedState<'a> {
 }
 
 impl<'a> ScopedState<'a> {
-    /// Only a permit creates a view.
+    /// A view can only be created from a permit.
     pub(super) fn new(state: &'a State, scopes: PermittedScopes) -> Self {
         Self { state, scopes }
     }

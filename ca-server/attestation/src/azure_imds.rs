@@ -31,7 +31,7 @@ use crate::{
 };
 
 const HINT_BYTES_MAX: usize = 2048;
-/// The limit of [`NodeEvidence::instance`].
+/// Maximum length of [`NodeEvidence::instance`] in bytes.
 const INSTANCE_BYTES_MAX: usize = 256;
 /// Resource Graph allows 15 queries in 5 s, and a batch needs up to two for each subscription.
 const GRAPH_PAUSE: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub struct Attestor {
     host: Host,
     settings: Settings,
     documents: DocumentVerifier,
-    /// By tenant. Empty unless Resource Manager is used.
+    /// Keyed by tenant. Empty unless Resource Manager is used.
     managers: BTreeMap<String, ResourceManager>,
     calls: CloudCalls,
 }

@@ -11,13 +11,13 @@ use mintmark_identity::trust_domain::TrustDomain;
 use super::agent_path::AgentPathTemplate;
 use super::{AttestationError, AttestingNode, NodeAttestor, NodeEvidence, Verified, selector};
 
-/// The name of this kind.
+/// The name of this attestation method.
 const METHOD: &str = "known_key";
 
 /// Attests nodes by their keys.
 #[derive(Debug)]
 pub struct KnownKeyAttestor {
-    /// The public key of each node, by its name.
+    /// The public key of each node, keyed by node name.
     pub keys: BTreeMap<String, Vec<u8>>,
     /// The agents' paths, such as `/known_key/{{ .Name }}`.
     pub path: AgentPathTemplate,

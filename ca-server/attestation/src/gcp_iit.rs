@@ -86,7 +86,7 @@ impl Attestor {
     /// Fetches Google's signing keys and, if the API is used, queries the first ten projects.
     ///
     /// # Errors
-    /// The first failure, with a next step.
+    /// Returns the first failure, with a suggested next step.
     pub async fn check_access(&self) -> Result<(), AttestationError> {
         let keys = Box::pin(self.google.cached_metadata(&self.settings.issuer)).await;
         keys.map_err(|error| keys_unavailable(&error))?;

@@ -75,7 +75,7 @@ pub fn agent_id(trust_domain: &TrustDomain, token: &str) -> Result<SpiffeId, Att
 /// Returns an agent's selectors.
 ///
 /// # Errors
-/// Never for an ID returned by [`agent_id`].
+/// Never fails for an ID returned by [`agent_id`].
 pub fn selectors(agent_id: &SpiffeId) -> Result<Selectors, AttestationError> {
     let selector = Selector::new(SPIFFE_ID_SELECTOR, agent_id.as_str());
     let selector =

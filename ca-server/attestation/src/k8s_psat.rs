@@ -57,7 +57,7 @@ pub trait ConnectedClusters: Send + Sync + Debug {
 pub struct K8sPsatAttestor {
     configured: Vec<KubernetesCluster>,
     connected: Option<Arc<dyn ConnectedClusters>>,
-    /// For connected clusters, by name.
+    /// The review slots of connected clusters, keyed by cluster name.
     review_slots: Mutex<BTreeMap<String, Arc<ReviewSlots>>>,
     clock: Arc<dyn Clock>,
 }

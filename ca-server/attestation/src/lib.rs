@@ -87,7 +87,7 @@ pub trait NodeAttestor: Send + Sync + Debug {
     /// instance that is merely absent from the response does not count, because the response may be partial.
     ///
     /// # Errors
-    /// If the cloud does not answer.
+    /// Fails if the cloud provider does not respond.
     async fn terminated(&self, _instances: &[String]) -> Result<Vec<String>, AttestationError> {
         Ok(Vec::new())
     }

@@ -33,7 +33,7 @@ pub enum SignInError {
     /// The ID token is too old for a renewal.
     #[error("the ID token was issued at {at}: renewal requires a new token")]
     TokenTooOld {
-        /// When it was issued.
+        /// When the token was issued.
         at: Timestamp,
     },
     /// The ID token's subject is not the session's user.

@@ -69,7 +69,7 @@ pub struct ProgramTokenEvidence {
     pub expires_at: Timestamp,
     /// Hash of only the signed part of the token, so that altering the signature cannot bypass replay detection.
     pub token_sha256: [u8; 32],
-    /// Its `jti`, if it has one.
+    /// The token's `jti` claim, if present.
     pub token_id: String,
 }
 

@@ -58,7 +58,7 @@ impl Settings {
     /// Reads the manufacturers' CAs.
     ///
     /// # Errors
-    /// The name of an unusable file, and its problem.
+    /// Returns the name of the unusable file and the reason.
     pub fn read_authorities(
         &self,
         disk: &dyn Disk,

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// Minimum interval between checkpoints.
 const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// How long a checkpoint must be overdue before a follower signs it, in case the leader is sealed.
+/// Delay before a follower signs an overdue checkpoint. Followers take over because a sealed leader cannot sign.
 const FOLLOWER_SIGNING_DELAY: Duration = Duration::from_secs(15);
 
 /// An error signing a checkpoint.

@@ -15,7 +15,7 @@ const HOUR_MS: i64 = 3_600_000;
 const WINDOW_HOURS: [i64; 2] = [24, 7 * 24];
 /// The window used when the log is less than a day old. No forecast is made until the log is at least this old.
 const FIRST_WINDOW_HOURS: i64 = 6;
-/// Equal intervals into which a window is divided.
+/// Number of equal intervals in a window.
 const INTERVALS: i64 = 12;
 /// Number of busiest intervals that are capped at the count of the next busiest interval. This is two because a burst
 /// can straddle an interval boundary.

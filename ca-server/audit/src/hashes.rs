@@ -142,7 +142,7 @@ impl HashStore {
     /// Waits until the hashes of `size` leaves are recorded. Cancel safe.
     pub async fn wait_for_size(&self, size: u64) {
         let mut sizes = self.0.size.subscribe();
-        // The sender is `self`.
+        // The channel cannot close, because `self` holds the sender.
         let _ = sizes.wait_for(|now| *now >= size).await;
     }
 

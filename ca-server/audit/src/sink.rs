@@ -131,7 +131,7 @@ fn present<T>(read: io::Result<T>, path: &Path) -> Result<Option<T>, SinkError> 
     }
 }
 
-/// How much of the log a sink has.
+/// A sink's delivery position in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SinkPosition {
     /// The first leaf that the sink does not have.
@@ -436,7 +436,7 @@ impl SinkTask {
             }
             if let Some(relay) = self.sink_coordinator.clone() {
                 next = self.note(&*relay, next, &origin).await?;
-                // Only the sender reports failures, so clear this server's.
+                // Only the sender reports failures, so clear any failure recorded on this server.
                 if !relay.is_sender() {
                     self.problems.lock().remove(self.sink.name());
                     if is_last {

@@ -27,13 +27,13 @@ pub const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 pub struct LogHead {
     /// Number of leaves.
     pub size: u64,
-    /// Root of the tree over them.
+    /// Root hash of the tree over these leaves.
     pub root: Hash,
 }
 
 #[derive(Debug, Error)]
 pub enum LeavesError {
-    /// They are being fetched from other servers.
+    /// The leaves are still being fetched from other servers.
     #[error("audit event {0} is not on this server yet")]
     NotFetchedYet(u64),
     /// The range extends past the end of the log.
@@ -124,13 +124,13 @@ pub struct LeafChunk {
     pub first_index: u64,
     /// Their canonical bytes.
     pub leaves: Vec<Bytes>,
-    /// The recorded hash of each.
+    /// The recorded hash of each leaf.
     pub leaf_hashes: Vec<Hash>,
-    /// Number of leaves that the log has.
+    /// Number of leaves in the log.
     pub tree_size: u64,
 }
 
-/// The reason that a stream of leaves failed.
+/// An error streaming leaves.
 #[derive(Debug, Error)]
 pub enum TailError {
     #[error("event {start} is out of range: the audit log has {size} events")]

@@ -26,7 +26,7 @@ pub struct NewBackupFile {
 }
 
 impl NewBackupFile {
-    /// Starts the file under a temporary name.
+    /// Creates the file under a temporary name.
     ///
     /// # Errors
     /// Returns `AlreadyExists` if `path` exists, since the existing file may be the only backup.

@@ -3,7 +3,7 @@
 //!
 //! - Readings are extrapolated using a monotonic clock that includes time spent in suspend, so a jump in the local
 //!   clock is detected at the next check without exchanging any messages.
-//! - There is no verdict without readings from a majority.
+//! - The clock cannot be evaluated without readings from a majority.
 //! - The skew limit is relaxed by exactly half of a reading's round-trip time.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -98,7 +98,7 @@ impl MemberPoller {
         }
     }
 
-    /// Forgets former members, and returns the current ones.
+    /// Drops the records of former members and returns the current members.
     fn other_members(&self, now: &RaftStatus) -> Vec<RemoteMember> {
         let members: BTreeSet<_> = now.members.keys().copied().collect();
         self.clocks.retain(|node| members.contains(&node));
@@ -197,7 +197,7 @@ impl PeerService {
     }
 }
 
-/// Logs changes of the verdict on this server's clock.
+/// Logs changes in this server's clock state.
 pub async fn log_clock_changes(clocks: MemberClocks, stop: CancellationToken) {
     let mut changes = clocks.subscribe();
     loop {

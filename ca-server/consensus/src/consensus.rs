@@ -201,7 +201,7 @@ impl<S: ReplicatedState> Consensus<S> {
                 if let Some(index) = self.try_read_index().await {
                     let mut progress = self.0.machine.watch_progress();
                     let reached = progress.wait_for(|now| now.has_applied(index));
-                    // The sender lives as long as the machine.
+                    // The sender lives as long as the state machine.
                     let _ = reached.await;
                     return;
                 }
@@ -482,7 +482,7 @@ impl<S: ReplicatedState> Consensus<S> {
     }
 
     pub async fn create_snapshot(&self) {
-        // A stopped openraft is reported elsewhere.
+        // If openraft has stopped, that is reported elsewhere.
         let _ = self.0.raft.trigger().snapshot().await;
     }
 

@@ -1,4 +1,4 @@
-//! Decides when the leader counts as failed.
+//! Detects leader failure.
 //!
 //! A suspected failure only triggers a pre-vote, so a false positive costs a few messages and never affects safety.
 
@@ -15,7 +15,7 @@ use super::type_config::LogId;
 
 /// Round trips added to the election timeout: enough for TCP to retransmit a segment twice.
 const ROUND_TRIPS_ADDED: u32 = 4;
-/// Most that measured latency adds to the election timeout.
+/// Maximum time added to the election timeout for measured latency.
 const ADDED_TIME_MAX: Duration = Duration::from_secs(4);
 /// Once a leader has been without a quorum for this long, it no longer suppresses elections among the members it can
 /// still reach.

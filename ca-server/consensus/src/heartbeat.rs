@@ -22,10 +22,10 @@ use super::member_addresses::RemoteMember;
 use super::network::PeerLinks;
 use super::type_config::{LogId, NodeId, Raft, Vote};
 
-/// Unanswered heartbeats per member.
+/// Maximum number of in-flight heartbeats per member.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// Sends heartbeats whenever this member leads.
+/// Sends heartbeats while this member is the leader.
 pub struct HeartbeatSender {
     pub raft: Raft,
     pub links: PeerLinks,

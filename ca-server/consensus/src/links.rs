@@ -13,7 +13,7 @@ use super::type_config::NodeId;
 
 /// Smoothing factor for averages. Each new sample is weighted by the reciprocal of this value.
 const SMOOTHING: u32 = 4;
-/// Samples that a round-trip estimate is the median of.
+/// Number of samples used to compute the median round-trip time.
 const ROUND_TRIP_SAMPLES: usize = 5;
 /// If a member has not responded for this long, its latency is no longer used to extend any limits.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);

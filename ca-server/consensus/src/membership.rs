@@ -191,7 +191,7 @@ impl MembershipChanges {
             return Err(MembershipError::NoQuorum);
         }
         let hold = join_all(staying.into_iter().map(|voter| self.holds_leaves(voter))).await;
-        // It is the only voter that holds all leaves.
+        // Do not remove the only voter that stores all leaves.
         if !hold.contains(&true) && self.holds_leaves(node).await {
             return Err(MembershipError::AuditLeavesMissing);
         }

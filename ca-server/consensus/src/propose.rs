@@ -43,17 +43,17 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Version of the commands that this server writes.
 const COMMAND_VERSION: u32 = 1;
 
-/// Why a proposal has no result.
+/// The reason that a proposal failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ProposeError {
     /// The command may have been applied, or may still be applied later. Retrying with the same idempotency key returns
     /// its result.
     #[error("the outcome of the command is unknown")]
     OutcomeUnknown,
-    /// No leader took it in time; it changes nothing.
+    /// No leader accepted the command in time. It has no effect.
     #[error("the cluster has no leader")]
     NoLeader,
-    /// Too many commands wait; it changes nothing.
+    /// Too many commands are queued. The command has no effect.
     #[error("too many commands are pending")]
     Overloaded,
     /// The command exceeds the log's size limit and had no effect.
@@ -62,10 +62,10 @@ pub enum ProposeError {
     /// The cluster's format does not support the command yet, so it had no effect.
     #[error(transparent)]
     Format(#[from] FormatTooOld),
-    /// This server's clock is wrong; it changes nothing.
+    /// This server's clock is skewed. The command has no effect.
     #[error("this server's clock is {0}, so it does not propose")]
     ClockSkew(ClockOffset),
-    /// This server no longer takes part; it changes nothing.
+    /// Consensus has stopped on this server. The command has no effect.
     #[error("this server is no longer participating in consensus")]
     Stopped,
 }
@@ -75,9 +75,9 @@ pub enum ProposeError {
 pub struct AppliedProposal {
     /// The result of applying the command.
     pub result: pb::CommandResult,
-    /// Where the state stood after it.
+    /// The state's position after the command.
     pub position: StatePosition,
-    /// Only this module makes such a value.
+    /// Prevents construction outside this module.
     minted: Minted,
 }
 
@@ -87,7 +87,7 @@ struct Minted;
 /// The outcome of one attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ProposeOutcome {
-    /// It was committed and applied on the leader.
+    /// The command was committed and applied on the leader.
     Committed {
         log_index: u64,
         /// The result of applying the command on the leader.
@@ -95,27 +95,27 @@ pub enum ProposeOutcome {
     },
     /// The command was not appended to any log.
     NotAccepted {
-        /// Who may be the leader.
+        /// The likely leader, if known.
         leader: Option<NodeId>,
     },
-    /// It may stand in a log.
+    /// The command may have been appended to a log.
     Unknown,
-    /// As not accepted: too much waits.
+    /// The command was not accepted because too many commands are queued.
     Overloaded,
-    /// As not accepted, for good.
+    /// The command was rejected permanently because it is too large.
     TooLarge,
-    /// As not accepted: consensus has ended here.
+    /// The command was not accepted because consensus has stopped on this server.
     Stopped,
 }
 
-/// A command on its way into a batch.
+/// A command waiting to be batched.
 #[derive(Debug)]
 pub struct PendingCommand {
     command: pb::Command,
     verdict: oneshot::Sender<ProposeOutcome>,
 }
 
-/// Proposes commands. A clone shares everything.
+/// Proposes commands. Clones share state.
 #[derive(Clone)]
 pub struct Proposer {
     own: NodeId,
@@ -130,7 +130,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// A proposer, and the queue for the [`ProposalBatcher`].
+    /// Creates a proposer and the queue for the [`ProposalBatcher`].
     #[must_use]
     pub fn new(
         config: &RaftConfig,
@@ -267,12 +267,12 @@ impl Proposer {
     }
 }
 
-/// One proposal under way.
+/// An in-flight proposal.
 struct ProposeAttempt<'a> {
     proposer: &'a Proposer,
     command: pb::Command,
     deadline: Instant,
-    /// Snapshots installed before it began.
+    /// Number of snapshots installed before the attempt started.
     snapshots_installed: u64,
     may_be_accepted: bool,
 }
@@ -410,7 +410,7 @@ impl From<LocallyApplied> for AppliedProposal {
 }
 
 impl ProposeOutcome {
-    /// The error, if another attempt is of no use.
+    /// Returns the error if retrying would not help.
     fn final_error(&self) -> Option<ProposeError> {
         match self {
             Self::Overloaded => Some(ProposeError::Overloaded),

@@ -4,7 +4,7 @@
 //! - A follower takes the age reported by the leader and adds the time since it sent the last response seen by the
 //!   leader. A delayed message can therefore only increase the age, never reduce it.
 //! - A report takes effect only after the follower has applied everything committed at the time of the report.
-//! - Time spent in suspend counts.
+//! - Includes time during which the system is suspended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +30,7 @@ struct Inner {
     clock: Arc<dyn Clock>,
     start: BootInstant,
     own_node_id: NodeId,
-    /// The leadership to which the acknowledgements below belong.
+    /// The leader's vote that the acknowledgements below apply to.
     vote: Vote,
     leading: bool,
     configs: Vec<BTreeSet<NodeId>>,

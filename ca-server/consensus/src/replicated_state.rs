@@ -15,7 +15,7 @@ pub struct AppliedCommand {
     pub result: pb::CommandResult,
     /// Audit leaves that it appended, in order.
     pub leaves: Vec<Vec<u8>>,
-    /// Index of the first of them.
+    /// Index of the first appended leaf.
     pub first_leaf_index: u64,
 }
 

@@ -95,7 +95,7 @@ impl PeerService {
         }
     }
 
-    /// Who makes this call.
+    /// Identifies the caller.
     fn caller<M>(&self, request: &Request<M>, is_hello: bool) -> Result<NodeId, Status> {
         let checked = self.check_caller(request.metadata(), request.extensions(), is_hello);
         checked.map_err(|refusal| {

@@ -35,7 +35,7 @@ const AGREEMENT_TIME: Duration = Duration::from_secs(3);
 pub struct StateDigest {
     /// Index of the log entry after which the state was hashed.
     pub log_index: u64,
-    /// Leaves of the audit tree.
+    /// Number of leaves in the audit tree.
     pub audit_size: u64,
     pub audit_root: [u8; 32],
     /// SHA-256 of the whole state, computed periodically.

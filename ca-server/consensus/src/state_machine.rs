@@ -90,7 +90,7 @@ struct Shared<S> {
     fault: OnceLock<Arc<StateMachineError>>,
 }
 
-/// How far the log was applied here.
+/// This server's progress in applying the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ApplyProgress {
     pub applied: Option<LogId>,

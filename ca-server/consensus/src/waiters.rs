@@ -95,7 +95,7 @@ impl CommandWaiter {
         self.command_id
     }
 
-    /// Waits until the command was applied here. Cancel safe.
+    /// Waits until the command has been applied on this server. Cancel safe.
     pub async fn wait_until_applied(&mut self) -> LocallyApplied {
         match (&mut self.wait_until_applied).await {
             Ok(applied) => applied,

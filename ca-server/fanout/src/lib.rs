@@ -69,7 +69,7 @@ struct Shared {
 struct OpenStreams {
     by_agent: BTreeMap<SpiffeId, ConnectedAgent>,
     wakes: WakeQueue,
-    /// When agents without a stream had their last one.
+    /// When each disconnected agent last had an open stream.
     left: BTreeMap<SpiffeId, Timestamp>,
 }
 
@@ -84,7 +84,7 @@ impl OpenStreams {
 
 #[derive(Debug, Default)]
 struct ConnectedAgent {
-    /// The host name that it reported.
+    /// The host name that the agent reported.
     host: String,
     streams: Vec<StreamId>,
 }
@@ -99,7 +99,7 @@ pub struct StreamSubscription {
 }
 
 impl StreamSubscription {
-    /// Waits until something may concern this agent. Cancel safe.
+    /// Waits for a change that may affect this agent. Cancel safe.
     pub async fn wait_for_change(&self) {
         self.loop_waker.wait().await;
     }
@@ -184,7 +184,7 @@ impl PushStreams {
         self.lock().wakes.stream_count()
     }
 
-    /// How many agents have one.
+    /// Returns the number of agents with an open stream.
     #[must_use]
     pub fn agent_count(&self) -> usize {
         self.lock().by_agent.len()

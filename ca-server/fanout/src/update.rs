@@ -31,7 +31,7 @@ pub struct AgentSyncState {
     node: Option<wire::Node>,
     privileged_ids: Option<wire::PrivilegedIds>,
     namesake_expiry: Option<Timestamp>,
-    /// Of the last update that was sent.
+    /// The state position of the last update that was sent.
     position: Option<StatePosition>,
     entries_visited: usize,
 }
@@ -139,7 +139,7 @@ impl AgentSyncState {
     /// Returns the sync state and the first update for an agent that has received everything up to `resume_from`.
     ///
     /// # Errors
-    /// [`AgentAheadError`] when this server has not applied that much.
+    /// [`AgentAheadError`] if this server has not yet reached the agent's position.
     pub fn resume(
         state: &State,
         shared: Arc<SharedUpdate>,
@@ -311,7 +311,7 @@ impl AgentSyncState {
     }
 }
 
-/// A position as messages have it.
+/// Converts a state position to its wire format.
 #[must_use]
 pub fn position_to_wire(position: StatePosition) -> wire::Position {
     wire::Position {
@@ -320,7 +320,7 @@ pub fn position_to_wire(position: StatePosition) -> wire::Position {
     }
 }
 
-/// A position as the state has it.
+/// Converts a state position from its wire format.
 #[must_use]
 pub fn position_from_wire(position: &wire::Position) -> StatePosition {
     StatePosition {

@@ -1,4 +1,4 @@
-//! The reasons why a proxy gets no certificate.
+//! Errors that prevent issuing a certificate to a proxy.
 
 use std::time::Duration;
 

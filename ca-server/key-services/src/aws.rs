@@ -90,7 +90,7 @@ pub struct AwsKmsKey {
     is_alias: bool,
 }
 
-/// The fields that we use of all four responses.
+/// The fields that we use from the four response types.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Response<'a> {

@@ -14,7 +14,7 @@ use crate::{KeyService, KeyServiceError, aws, azure, gcp, pkcs11, vault};
 pub struct KeyContext {
     /// The network, disk and clock.
     pub host: Host,
-    /// The source of a platform's usual variables.
+    /// The source of the platform's standard environment variables.
     pub environment: Environment,
     /// A persistent directory in which rejected PINs are recorded.
     pub state_dir: PathBuf,

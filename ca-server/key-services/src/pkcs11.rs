@@ -1,6 +1,6 @@
 //! A key in a PKCS#11 token, accessed through the `mintmark-pkcs11` helper.
 //!
-//! The PIN travels only on the helper's standard input.
+//! The PIN is passed only through the helper's standard input.
 
 mod login_record;
 mod public_key;

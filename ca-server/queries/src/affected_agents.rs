@@ -24,9 +24,9 @@ pub enum Urgency {
     Denial,
     /// Many agents may have lost an entry or an authority.
     BroadcastDenial,
-    /// Any other change for a few agents.
+    /// Any other change that affects a few agents.
     Change,
-    /// Any other change for many agents.
+    /// Any other change that affects many agents.
     Broadcast,
 }
 
@@ -177,7 +177,7 @@ pub fn agents_with_changed_privileges<'a>(
     affected
 }
 
-/// When the next entry expires after `now`.
+/// Returns the time of the next entry expiry after `now`.
 #[must_use]
 pub fn next_entry_expiry(state: &State, now: Timestamp) -> Option<Timestamp> {
     state

@@ -77,7 +77,7 @@ pub struct EntryDelta {
 /// An agent's parents, and whether each is shared.
 type Parents<'a> = BTreeMap<&'a SpiffeId, bool>;
 
-/// What a cursor stands for.
+/// The entry graph and parents that correspond to a cursor.
 struct Baseline<'a> {
     cursor: EntryCursor,
     graph: EntryGraph<'a>,

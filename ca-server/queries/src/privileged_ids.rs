@@ -16,7 +16,7 @@ use mintmark_state::{Event, LoggedChange, State, StatePosition};
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PrivilegedIds {
     all: BTreeSet<SpiffeId>,
-    /// By the parents of their entries.
+    /// The privileged IDs, indexed by the parent IDs of their entries.
     by_parent: BTreeMap<SpiffeId, BTreeSet<SpiffeId>>,
 }
 

@@ -19,7 +19,7 @@ use crate::rotation::{revocable_from, tainted_svid_replacement_period};
 /// offline.
 const EXPECTED_PHASE_DURATION: Duration = Duration::from_secs(10);
 
-/// Names of parties in a report.
+/// Maximum number of awaited parties listed in a report.
 const AWAITED_NAMES_MAX: usize = 100;
 
 /// The phase of the replacement for one authority kind.
@@ -27,7 +27,7 @@ const AWAITED_NAMES_MAX: usize = 100;
 pub enum ReplacementPhase {
     /// The next authority is created, and servers prove that they can use its key.
     Prepare,
-    /// It is in the bundle, and agents acknowledge that.
+    /// The next authority is in the bundle, and agents are acknowledging it.
     Activate,
     /// The old authority no longer signs, and agents renew the SVIDs that it signed.
     Taint,
@@ -42,13 +42,13 @@ pub struct AuthorityKindProgress {
     pub kind: AuthorityKind,
     /// The current phase.
     pub phase: ReplacementPhase,
-    /// The authority that takes over, once it is made.
+    /// The successor authority, once it has been created.
     pub successor: Option<String>,
-    /// Authorities that are still to go.
+    /// The authorities that have yet to be retired.
     pub outgoing_authority_ids: Vec<String>,
-    /// Agents that count in this phase.
+    /// Number of agents involved in this phase.
     pub agents_total: usize,
-    /// Those of them that have done their part.
+    /// Number of agents that have completed this phase.
     pub agents_done: usize,
     /// The first few agents and servers that have not yet completed this phase.
     pub waiting_for: Vec<String>,
@@ -127,7 +127,7 @@ fn part(
     }
 }
 
-/// Who has not done its part yet.
+/// Returns the parties that have not yet completed this phase.
 fn waiting(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> Vec<AwaitedParty> {
     match (scene.phase, scene.successor) {
         (ReplacementPhase::Prepare, Some(next)) => state
@@ -167,7 +167,7 @@ fn waiting(state: &State, scene: &AuthoritiesOfKind<'_>, now: Timestamp) -> Vec<
     }
 }
 
-/// When the next authority will sign.
+/// Returns when the next authority will become active.
 fn active_by(
     state: &State,
     scene: &AuthoritiesOfKind<'_>,
@@ -205,7 +205,7 @@ fn withdrawn_by(
         return last_svid;
     }
     if scene.older.iter().any(|one| !one.tainted) {
-        // It is about to be.
+        // An outgoing authority is about to be tainted.
         let takes =
             tainted_svid_replacement_period(state).saturating_add(EXPECTED_PHASE_DURATION / 2);
         return now.saturating_add(takes).min(last_svid);
@@ -233,7 +233,7 @@ struct AuthoritiesOfKind<'a> {
     kind: AuthorityKind,
     phase: ReplacementPhase,
     successor: Option<&'a Authority>,
-    /// Those that are to go.
+    /// The authorities being replaced.
     older: Vec<&'a Authority>,
 }
 
@@ -266,7 +266,7 @@ impl<'a> AuthoritiesOfKind<'a> {
 /// A party that the replacement is waiting for.
 struct AwaitedParty {
     name: String,
-    /// Until when at most, if it is an agent.
+    /// For an agent, the latest time until which the replacement waits.
     until: Option<Timestamp>,
 }
 

@@ -354,14 +354,14 @@ fn plan_published(
     if state.jwt_key_usable_from(next).is_some_and(|end| now < end) {
         return None;
     }
-    // So must pods whose files Kubernetes writes.
+    // Pods whose files are written by Kubernetes must also receive the next key first.
     if state
         .earliest_activation_for_pods(next, now)
         .is_some_and(|end| now < end)
     {
         return None;
     }
-    // So must federation partners, which poll for it.
+    // Federation partners, which poll for the next key, must also receive it first.
     if state
         .earliest_activation_for_partners(next, now)
         .is_some_and(|end| now < end)
@@ -442,7 +442,7 @@ fn late_activation_at(state: &State, active: &Authority, next: &Authority) -> Ti
 pub fn replacement_deadline(authority: &Authority) -> Timestamp {
     let validity = authority_validity(authority);
     match authority.offline {
-        // A sixth of its lifetime can be years.
+        // A sixth of an offline authority's lifetime can be years.
         true => activation_forced_at(validity)
             .max(validity.not_after.saturating_sub(IMPORT_LEAD_TIME / 4)),
         false => activation_forced_at(validity),

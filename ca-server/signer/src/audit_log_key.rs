@@ -21,7 +21,7 @@ const SEED_BYTES: usize = 32;
 /// Domain separator for deriving the key used to mask SPIFFE IDs.
 const ID_HIDING_CONTEXT: &[u8] = b"mintmark: SPIFFE IDs hidden in copies of the audit log";
 
-/// Uses the audit log's key.
+/// Provides access to the audit log's key.
 #[derive(Debug, Clone)]
 pub struct AuditLogKey(pub(crate) Arc<Keyring>);
 

@@ -153,7 +153,7 @@ impl SvidIssuer {
         }
     }
 
-    /// How many entries an agent may serve now.
+    /// Returns the number of entries that an agent is currently authorized to serve.
     #[must_use]
     pub fn count_entries(&self, agent: &SpiffeId) -> usize {
         let now = self.host.clock.now();
@@ -551,7 +551,7 @@ fn is_stale(error: &CommitError) -> bool {
 
 /// Yields periodically, so that a large batch does not block other tasks.
 async fn yield_between_svids(index: usize) {
-    /// About a millisecond of cryptography.
+    /// Number of SVIDs between yields, about a millisecond of cryptographic work.
     const PIECE: usize = 16;
     if index % PIECE == PIECE.saturating_sub(1) {
         tokio::task::yield_now().await;

@@ -51,7 +51,7 @@ pub struct ClusterService {
     pub admission_keys: AdmissionKeys,
     /// Generates the log key for the new epoch when a restore is confirmed.
     pub log_key: AuditLogKey,
-    /// Verifies pods that ask to become servers.
+    /// Verifies pods that request to join as servers.
     pub server_pods: Option<ServerPodVerifier>,
     pub rotation: AuthorityRotation,
     pub backup_source: BackupSource,

@@ -57,7 +57,7 @@ impl IstioService {
         guard.check_fresh()?;
         guard.check_cluster_format(FORMAT_MESH_PROXIES)?;
         let (slot, attempt) = guard.admit_attempt(&caller).await?;
-        // Waiting for Kubernetes is no load on this server.
+        // Waiting for Kubernetes puts no load on this server.
         drop(slot);
         let address = caller.rate_limit_address();
         let authorized = self.authorizer.authorize(&parsed, &address).await;

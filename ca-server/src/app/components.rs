@@ -84,7 +84,7 @@ pub struct ServerResources {
 /// The settings that only gRPC services use.
 pub struct ServiceSettings<'a> {
     pub attestation: &'a AttestationSettings,
-    /// Verifies pods that ask to become servers.
+    /// Verifies pods that request to join as servers.
     pub server_pods: Option<ServerPodVerifier>,
     pub sign_in: SignInSettings,
     /// This server's bundle endpoint, if enabled.

@@ -37,9 +37,9 @@ pub struct ClusterMembership {
     pub node_id: u64,
     /// The 16-byte cluster ID, in hex.
     pub cluster_id: String,
-    /// Certificate of the trust-domain key, base64 of DER.
+    /// The trust-domain key's certificate, as base64-encoded DER.
     pub trust_domain_key_certificate: String,
-    /// Its own peer certificate, base64 of DER.
+    /// This server's peer certificate, as base64-encoded DER.
     pub peer_certificate: String,
     /// Whether this server created the cluster, and so may have to finish initializing it.
     pub founder: bool,
@@ -349,7 +349,7 @@ impl IdentityFiles {
             }
         }
         let own = member.key_and_peer_certificates().map(|(_, own)| own);
-        // An interrupted first start has none yet.
+        // There is no peer certificate yet if the first start was interrupted.
         let Some(own) = own.filter(|own| !own.is_empty()) else {
             return Ok(());
         };

@@ -45,7 +45,7 @@ pub(super) async fn keep_kek(
             }),
             None => config.kek_settings(&host),
         };
-        // One line, because other servers relay it.
+        // Keep the error on one line, because other servers relay it.
         settings.map_err(|error| describe_with_causes(&error).replace("\n ", ""))
     };
     keeper.run(load_settings, || rotation.run_now(), stop).await;

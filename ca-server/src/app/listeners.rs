@@ -170,7 +170,7 @@ pub struct ClientListeners {
 pub struct ServeOptions {
     pub host: Host,
     pub routes: Routes,
-    /// TLS of the TCP listener.
+    /// TLS configuration for the TCP listener.
     pub tls: ServerConfigSource,
     pub metrics: Metrics,
     pub readiness: Readiness,

@@ -130,7 +130,7 @@ pub struct ServerPod {
 }
 
 impl ServerPod {
-    /// `None` if the configuration names no StatefulSet.
+    /// Returns `None` if no StatefulSet is configured.
     #[must_use]
     pub fn new(host: &Host, config: &Config) -> Option<Self> {
         let (kubernetes, servers) = settings(config)?;

@@ -39,7 +39,7 @@ pub enum MembershipStep {
 pub struct DesiredMembership {
     /// Servers and their peer addresses.
     pub servers: BTreeMap<u64, String>,
-    /// Servers that are to leave.
+    /// Servers pending removal.
     pub leaving: BTreeSet<u64>,
     /// Servers that stay learners.
     pub non_voters: BTreeSet<u64>,
@@ -98,7 +98,7 @@ pub fn next_step(
         .filter(|node| !current_membership.voters.contains(node))
         .filter(|node| !desired_membership.non_voters.contains(node));
     let first = learners.clone().next()?;
-    // If all are stuck, the first gets another try.
+    // If all learners are stuck, retry the first one.
     let ready = learners.find(|node| !stuck_node_ids.contains(node));
     Some(MembershipStep::Promote(*ready.unwrap_or(first)))
 }

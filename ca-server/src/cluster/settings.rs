@@ -237,7 +237,7 @@ pub async fn update_settings(
     Ok((before, Settings { revision, ..after }))
 }
 
-/// Returns the settings that an update results in.
+/// Returns the settings after applying an update.
 ///
 /// # Errors
 /// Fails if the TTLs would be inconsistent.

@@ -41,14 +41,14 @@ use super::openid::OpenIdListener;
 use super::sinks::SinkConfig;
 use super::{LoadError, RawBackup, RawConfig, RawJoin, RawKek, RawSignIn};
 
-/// Default port between servers.
+/// Default port for server-to-server traffic.
 pub const DEFAULT_PEER_PORT: u16 = 8082;
 pub const DEFAULT_SERVER_NAME: &str = "server";
 /// Maximum length of a server name, which appears in tables.
 const NAME_MAX: usize = 64;
 /// Default number of log entries between snapshots.
 pub const DEFAULT_SNAPSHOT_ENTRIES: u64 = 10_000;
-/// Fewer would write a snapshot for nearly every command.
+/// A lower value would trigger a snapshot on nearly every command.
 const SNAPSHOT_ENTRIES_MIN: u64 = 20;
 /// Default backup interval. Authorities are prepared hours before they become active, so each backup contains every
 /// authority that will be active before the next backup.
@@ -106,7 +106,7 @@ pub struct Config {
     pub snapshot_entries: u64,
     /// Failure detection between servers.
     pub raft_timing: RaftTiming,
-    /// Filter of log messages.
+    /// The log filter.
     pub log_level: String,
     pub log_format: LogFormat,
     /// The configuration file, which is reread during a KEK migration.
@@ -117,11 +117,11 @@ pub struct Config {
 
 #[derive(Debug, Clone)]
 pub struct ListenConfig {
-    /// Server API. Port 0 takes a free one.
+    /// Server API address. Port 0 selects a free port.
     pub api: Address,
     /// Advertised API address, or `None` to use the bind address.
     pub advertise_api: Option<Address>,
-    /// Raft. Port 0 takes a free one.
+    /// Raft address. Port 0 selects a free port.
     pub peer: Address,
     /// Advertised peer address, or `None` to use the bind address.
     pub advertise_peer: Option<Address>,

@@ -15,7 +15,7 @@ pub const UNAUTHENTICATED: &str = "limits.unauthenticated_connections";
 pub const UNAUTHENTICATED_PER_ADDRESS: &str = "limits.unauthenticated_connections_per_address";
 pub const PER_IDENTITY: &str = "limits.connections_per_identity";
 
-/// Largest count or rate.
+/// Maximum value for a count or rate.
 const COUNT_MAX: u32 = 1_000_000;
 const QUEUE_WAIT_MIN: Duration = Duration::from_millis(10);
 /// During a burst, requests may wait up to three times this long, and agents time out after 20 s.

@@ -16,7 +16,7 @@ pub struct RawOpenId {
     pub listen: Option<String>,
     /// PEM certificate for that address. Without it, the listener serves plaintext for use behind a proxy.
     pub certificate: Option<PathBuf>,
-    /// PEM file with its key.
+    /// PEM file containing the certificate's private key.
     pub key: Option<PathBuf>,
 }
 

@@ -54,15 +54,15 @@ pub struct RawSinkSyslog {
     pub address: String,
     /// PEM file of the CA that signed the receiver's certificate.
     pub ca: PathBuf,
-    /// Name in its certificate; default: the host.
+    /// Expected name in the receiver's certificate; default: the host.
     pub name: Option<String>,
     /// The client certificate to present: `svid` or `none`; default `svid`.
     pub certificate: Option<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub except_actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub hide_spiffe_ids: bool,
 }
 
@@ -80,11 +80,11 @@ pub struct RawSinkHttp {
     pub headers_file: Option<PathBuf>,
     /// `json_lines` or `json`; default `json_lines`.
     pub format: Option<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub except_actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub hide_spiffe_ids: bool,
 }
 
@@ -98,11 +98,11 @@ pub struct RawSinkOtlp {
     pub ca: Option<PathBuf>,
     /// File with headers to send.
     pub headers_file: Option<PathBuf>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub except_actions: Vec<String>,
-    /// As for a file.
+    /// Same as for a file sink.
     pub hide_spiffe_ids: bool,
 }
 
@@ -121,12 +121,12 @@ pub struct SinkConfig {
 pub enum SinkTarget {
     /// A JSON-lines file. Its cursor is stored beside it.
     File(PathBuf),
-    /// A receiver of syslog.
+    /// A syslog receiver.
     Syslog {
         address: Address,
-        /// The name in its certificate.
+        /// The expected name in the receiver's certificate.
         name: ServerName<'static>,
-        /// The CA that signed its certificate.
+        /// The CA that signed the receiver's certificate.
         ca: PathBuf,
         /// Whether this server presents its SVID as a client certificate.
         presents_svid: bool,
@@ -138,7 +138,7 @@ pub enum SinkTarget {
         /// File with the key that signs each request.
         hmac_key_file: Option<PathBuf>,
     },
-    /// A receiver of OTLP.
+    /// An OTLP receiver.
     Otlp(WebEndpoint),
 }
 

@@ -56,7 +56,7 @@ impl Admission {
     pub fn new(queue_wait: Duration, entropy: Arc<dyn Entropy>, metrics: Metrics) -> Self {
         let capacity = SVIDS_PER_THREAD.saturating_mul(worker_threads());
         let queue = WorkQueue::new(WorkQueueLimits {
-            // Less than a command's worth would keep batches small.
+            // A capacity smaller than one full command would keep batches small.
             capacity: capacity.clamp(BATCH_INTENTS_MAX, SVIDS_MAX),
             slot_max: SVIDS_PER_THREAD,
             wait: queue_wait,

@@ -55,7 +55,7 @@ impl LinkMetrics {
                 .unwrap_or_default()
                 .as_secs_f64(),
         );
-        // Concurrent scrapes must not set the counter back.
+        // Concurrent scrapes must not decrease the counter.
         let syncs = self.log_syncs.inner();
         syncs.fetch_max(statistics.log_sync_count, Ordering::Relaxed);
         self.replication_lag.clear();

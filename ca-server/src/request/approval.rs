@@ -68,7 +68,7 @@ impl RequestGuard {
         let needs_approval = |state: &State| state.needs_approval(&proposer.actor, &body);
         if self.consensus.read(needs_approval) {
             let (_, request) = Box::pin(self.open_request(proposer.clone(), body)).await?;
-            // From format 7, `apply()` counts the approvals again too.
+            // From format 7 onwards, `apply()` also recounts the approvals.
             let now = self.host.clock.now();
             if self
                 .consensus

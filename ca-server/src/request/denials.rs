@@ -81,9 +81,9 @@ impl DenialGroup {
 /// The denials of one kind in the current period.
 #[derive(Debug, Default)]
 struct Repeats {
-    /// The targets that have an event of their own.
+    /// The targets that were recorded as individual events.
     recorded: BTreeSet<Option<DenialTarget>>,
-    /// The number of denials without one.
+    /// The number of denials that were not recorded individually.
     more: u64,
 }
 

@@ -120,7 +120,7 @@ pub enum ApiError {
     InvalidResumeNonce,
     #[error("the agent cannot resume: {0}")]
     InvalidResumeProof(Cow<'static, str>),
-    #[error("this server is behind the position that the caller has seen")]
+    #[error("this server's state is older than the caller's")]
     ServerBehind,
     /// Agents have seen a newer state than this server's, which indicates a restore.
     #[error(
@@ -192,7 +192,7 @@ pub enum ApiError {
     },
     #[error("no checkpoint has been signed yet")]
     NoCheckpoint,
-    /// Leaves that this server has not fetched yet.
+    /// This server has not fetched the leaves yet.
     #[error("audit event {0} has not been replicated to this server yet")]
     LeavesMissing(u64),
     /// The bundle of another trust domain was not refreshed.

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// Cooldown as a multiple of the time spent reading. This limits each caller to a 25% duty cycle.
 const COOLDOWN_FACTOR: u32 = 3;
 
-/// The most cooldown that searches may skip at once.
+/// Maximum cooldown time that searches may skip in one burst.
 const BURST: Duration = Duration::from_millis(900);
 
 /// Time to replenish the burst allowance, as a multiple of the skipped cooldown.
@@ -41,7 +41,7 @@ struct Queues {
     by_caller: BTreeMap<String, CallerQueue>,
     /// The number of queues that remained after the last cleanup.
     needed: usize,
-    /// When the searches' allowance is full again.
+    /// When the search burst allowance will be fully replenished.
     burst_refilled_at: Option<Instant>,
 }
 

@@ -80,7 +80,7 @@ impl RequestGuard {
     /// share an address do not lock each other out.
     ///
     /// # Errors
-    /// When there were too many.
+    /// Fails if the rate limit is exceeded.
     pub fn rate_limit_anonymous_attempt(
         &self,
         caller: &Caller,
@@ -118,7 +118,7 @@ impl RequestGuard {
     /// Counts an attestation with valid evidence, so that one node cannot fill the audit log.
     ///
     /// # Errors
-    /// When there were too many.
+    /// Fails if the rate limit is exceeded.
     pub fn rate_limit_attested_node(&self, agent: &SpiffeId) -> Result<(), ApiError> {
         self.take_attempt(&format!("attested {agent}"))
     }
@@ -127,7 +127,7 @@ impl RequestGuard {
     /// need statements promptly to confirm a denial.
     ///
     /// # Errors
-    /// When there were too many, or it is shed.
+    /// Fails if the rate limit is exceeded or the request is shed.
     pub async fn admit_statement(&self, caller: &Caller) -> Result<Option<WorkSlot>, ApiError> {
         if let CallerIdentity::Svid { .. } | CallerIdentity::Local = caller.identity() {
             return self.rate_limit_expensive_query(caller).map(|()| None);
@@ -143,7 +143,7 @@ impl RequestGuard {
     /// Counts a query that is as expensive as an authentication attempt.
     ///
     /// # Errors
-    /// When there were too many.
+    /// Fails if the rate limit is exceeded.
     pub fn rate_limit_expensive_query(&self, caller: &Caller) -> Result<(), ApiError> {
         self.take_attempt(&caller.rate_limit_key())
     }
@@ -151,7 +151,7 @@ impl RequestGuard {
     /// Counts a report, or a query that is expected at a similar rate.
     ///
     /// # Errors
-    /// When there were too many.
+    /// Fails if the rate limit is exceeded.
     pub fn rate_limit_report(&self, caller: &Caller) -> Result<(), ApiError> {
         let key = caller.rate_limit_key();
         let taken = self.limiters.reports.try_acquire(&key, 1);

@@ -16,7 +16,7 @@ pub enum AfterRestore {
 
 macro_rules! withdrawals {
     ($($name:ident = $action:literal,)*) => {
-        /// An audit event that can take access away.
+        /// An audit event that can revoke access.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Withdrawal {
             $(#[doc = concat!("`", $action, "`")] $name,)*

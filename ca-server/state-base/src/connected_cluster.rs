@@ -16,7 +16,7 @@ use crate::refusals::{CommandRefusal, Decision};
 const LIST_MAX: usize = 64;
 const METHOD: &str = "k8s_psat";
 
-/// A validated record. A deleted cluster is assigned nothing.
+/// A validated record. A deleted cluster has an empty assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectedCluster {
     spec: Cluster,
@@ -116,7 +116,7 @@ impl ConnectedCluster {
         })
     }
 
-    /// Returns the record that remains of a deleted cluster.
+    /// Returns the tombstone record for a deleted cluster.
     pub fn deleted(name: &str, updated_at_ms: i64) -> Decision<Self> {
         check_label("cluster name", name)?;
         Ok(Self {

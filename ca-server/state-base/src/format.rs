@@ -27,7 +27,7 @@ pub const FORMAT_AUDIT_ERASURE: u32 = 4;
 /// First format that supports operator sign-in and role grants, and that reserves `/mintmark` for operators.
 pub const FORMAT_GRANTS: u32 = 4;
 
-/// From this format on witnesses cosign the audit log.
+/// The first format in which witnesses cosign the audit log.
 pub const FORMAT_WITNESSES: u32 = 4;
 
 /// The format of release 0.3. It adds approvals, secrets, token exchange, federation, pod SVIDs and more. Revocations
@@ -51,7 +51,7 @@ pub const FORMAT_KUBERNETES_CLUSTERS: u32 = 7;
 pub const FORMAT_MESH_PROXIES: u32 = 7;
 /// First format in which entries can select GitLab's `ref_path` and `job_*` claims, and GitHub's enterprise claims.
 pub const FORMAT_CI_CLAIMS: u32 = 7;
-/// From this format on authenticators can have RSA keys.
+/// The first format that supports authenticators with RSA keys.
 pub const FORMAT_RSA_AUTHENTICATORS: u32 = 7;
 
 /// Returns the earliest format that supports all the fields set in these authorities.

@@ -56,16 +56,16 @@ pub(crate) const JOIN_TOKEN_METHOD: &str = "join_token";
 /// How long an agent can be offline before it must attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// Selectors of one node; attestors yield a few dozen.
+/// Maximum number of selectors per node. Attestors produce a few dozen.
 const NODE_SELECTORS_MAX: usize = 1_024;
 
 /// Maximum number of acknowledgements per command. Each server batches the acknowledgements from its agents.
 pub const ACKNOWLEDGEMENT_BATCH_MAX: usize = 10_000;
 
-/// Longest version text that an agent may report.
+/// Maximum length of the version string that an agent reports.
 const VERSION_MAX: usize = 64;
 
-/// Longest name of a machine.
+/// Maximum length of a hostname.
 const HOST_MAX: usize = 128;
 
 /// Length of a pin.
@@ -187,7 +187,7 @@ pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
 }
 
 impl State {
-    /// Every rule about an attestation; changes nothing.
+    /// Validates an attestation without changing the state.
     pub(crate) fn check_attestation(
         &self,
         body: &AttestNode,
@@ -273,7 +273,7 @@ impl State {
             can_reattest: body.can_reattest,
             instance: body.instance.clone(),
             attested_at_ms: context.now.unix_millis(),
-            // It may have lost all it had served.
+            // The agent may have lost everything it previously served.
             acknowledged_bundle_sequence: 0,
             delivered_bundle_sequence: 0,
             ..old
@@ -389,7 +389,7 @@ impl State {
         record.current_serial.clear();
         record.pending_serial.clear();
         let node = Some(record.clone());
-        // With its join token it could attest again.
+        // Otherwise the agent could attest again with its join token.
         self.tokens.expire_for_agent(&agent, context.now);
         let leaf = Leaf {
             attestation: self.banned_evidence(&agent),
@@ -604,7 +604,7 @@ fn resume_method() -> Attestation {
     }
 }
 
-/// The leaf of an attestation, accepted unless made otherwise.
+/// Builds the audit leaf for an attestation, marked as accepted by default.
 pub(crate) fn attestation_leaf(context: &ApplyContext<'_>, body: &AttestNode) -> Leaf {
     Leaf {
         action: "agent.attest".to_owned(),

@@ -49,9 +49,9 @@ const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
 /// Replaces an unused join token in a change.
 pub(crate) const WITHHELD_TOKEN: &str = "(withheld)";
 
-/// `decision` of a leaf about something that was done.
+/// The `decision` value for an accepted action.
 pub const DECISION_ACCEPTED: &str = "accepted";
-/// `decision` of a leaf about something that was refused.
+/// The `decision` value for a denied action.
 pub const DECISION_DENIED: &str = "denied";
 
 /// The part of the Merkle log that is stored in the replicated state.
@@ -64,7 +64,7 @@ pub(crate) struct AuditTree {
 }
 
 impl AuditTree {
-    /// Remembers the root that a command left behind.
+    /// Records the root hash after a command is applied.
     pub(crate) fn remember_root(&mut self) {
         let size = self.frontier.size();
         if self
@@ -125,7 +125,7 @@ impl State {
             Some(change) => {
                 leaf.change = Some(Change {
                     governed: change.governed,
-                    // The largest value reserves room for the real one.
+                    // Use the maximum value to reserve space for the actual count.
                     continuations: u32::MAX,
                     ..Change::default()
                 });
@@ -208,14 +208,14 @@ impl State {
     }
 }
 
-/// The leaf as a denial with this reason.
+/// Converts the leaf into a denial with this reason.
 pub(crate) fn into_denial_leaf(mut leaf: Leaf, kind: Refusal) -> Leaf {
     leaf.decision = DECISION_DENIED.to_owned();
     leaf.reason = refusal_code(kind).to_owned();
     leaf
 }
 
-/// How a leaf names who asked.
+/// Formats an actor for an audit leaf.
 pub(crate) fn actor_text(actor: &Actor) -> String {
     match actor.kind() {
         ActorKind::Local => "local".to_owned(),
@@ -337,7 +337,7 @@ fn shorten_list(leaf: &mut Leaf, least: usize) {
     }
 }
 
-/// Cuts a text at a character boundary.
+/// Truncates a string at a character boundary.
 fn clip(text: &mut String, length_max: usize) {
     while text.len() > length_max {
         text.pop();

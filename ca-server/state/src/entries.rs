@@ -60,7 +60,7 @@ pub struct RegistrationEntries {
     by_federated_domain: SortedMultimap<TrustDomain, EntryId>,
     /// Entries from custom resources, by Kubernetes cluster.
     pub(crate) by_cluster: SortedMultimap<String, EntryId>,
-    /// Highest revision that a deleted entry had.
+    /// The highest revision of any deleted entry.
     pub(crate) deleted_revision_max: u64,
 }
 
@@ -247,7 +247,7 @@ impl RegistrationEntries {
         domain: &TrustDomain,
         prefix: &'a str,
     ) -> impl Iterator<Item = SpiffeId> + use<'a> {
-        // A hyphen is the least character of a path.
+        // A hyphen sorts before every other path character.
         let first = SpiffeId::from_path(domain, &format!("{prefix}-")).ok();
         let ids = first.map(|first| self.by_spiffe_id.keys_from(first));
         let ids = ids.into_iter().flatten();
@@ -303,7 +303,7 @@ impl RegistrationEntries {
         before.take(limit).map(|(_, id)| id.clone()).collect()
     }
 
-    /// Entries that have an end, the nearest first.
+    /// Entries that expire, earliest expiry first.
     pub(crate) fn iter_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.by_expiry
             .iter_from(None)
@@ -359,7 +359,7 @@ impl RegistrationEntries {
         old
     }
 
-    /// Removes an entry for good.
+    /// Permanently removes an entry.
     pub(crate) fn remove(&mut self, id: &EntryId) -> Option<Arc<RegistrationEntry>> {
         let old = self.unlink(id)?;
         self.deleted_revision_max = self.deleted_revision_max.max(old.revision);
@@ -434,7 +434,7 @@ impl State {
         })
     }
 
-    /// Creates one entry and leaves its leaf.
+    /// Creates an entry and appends its audit leaf.
     pub(crate) fn create_entry(
         &mut self,
         context: &mut ApplyContext<'_>,

@@ -63,7 +63,7 @@ impl UnexpiredSerials {
         self.by_serial.len()
     }
 
-    /// Drops serials of SVIDs that ended before `now`.
+    /// Drops the serials of SVIDs that expired before `now`.
     pub(crate) fn prune(&mut self, now: Timestamp) {
         while let Some((at, serial)) = self.by_expiry.first().copied() {
             if at >= now.unix_millis() {
@@ -75,7 +75,7 @@ impl UnexpiredSerials {
     }
 }
 
-/// What an accepted intent changes about its agent.
+/// The effect of an accepted intent on its agent.
 enum AgentSvidChange {
     /// Not an agent's own SVID.
     None,
@@ -86,9 +86,9 @@ enum AgentSvidChange {
     Next { agent: SpiffeId, promote: bool },
 }
 
-/// What the subject of an intent decides.
+/// The parameters determined by an intent's subject.
 struct CheckedSubject {
-    /// Longest lifetime, without the backdate.
+    /// Maximum lifetime, excluding backdating.
     ttl_max: std::time::Duration,
     handover: AgentSvidChange,
 }
@@ -138,7 +138,7 @@ impl State {
         }
     }
 
-    /// Changes nothing: every rule about one intent.
+    /// Validates one intent without changing the state.
     fn decide_intent(
         &self,
         context: &ApplyContext<'_>,

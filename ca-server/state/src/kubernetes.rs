@@ -55,7 +55,7 @@ impl State {
     /// same check.
     ///
     /// # Errors
-    /// The message for the user.
+    /// Returns a user-facing error message.
     pub fn check_resource_entry(
         &self,
         cluster: &str,
@@ -71,7 +71,7 @@ impl State {
     /// Checks that a resource in `cluster` may federate with a trust domain. `apply()` performs the same check.
     ///
     /// # Errors
-    /// The message for the user.
+    /// Returns a user-facing error message.
     pub fn check_resource_federation(&self, cluster: &str, domain: &str) -> Result<(), String> {
         if let Some(cluster) = self.connected_cluster(cluster) {
             cluster.check_federation(domain).map_err(message)?;

@@ -125,16 +125,16 @@ use core::command::described;
 use core::event::History;
 use core::refusals::{CommandRefusal, Decision, expand_refusal_reasons};
 
-/// What applying one command did.
+/// The outcome of applying one command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApplyOutcome {
-    /// What the proposer learns.
+    /// The result returned to the proposer.
     pub result: CommandResult,
     /// The canonical encoding of each appended leaf, in order. Their hashes have already been added to the tree.
     pub leaves: Vec<Vec<u8>>,
     /// Index of the first appended leaf, which equals the size of the tree before the command.
     pub first_leaf_index: u64,
-    /// What changed, in order.
+    /// The resulting events, in order.
     pub events: Vec<Event>,
 }
 
@@ -158,7 +158,7 @@ pub struct State {
     audit: audit::AuditTree,
     idempotency: core::idempotency::RememberedResults,
     epochs: cluster::epoch::EpochHistory,
-    /// `None` before the format that has them.
+    /// `None` until the cluster's format supports eviction records.
     evictions: Option<agents::evictions::Evictions>,
     keys: cluster::trust_domain_key_change::TrustDomainKeyStatus,
     operators: governance::operators::Operators,
@@ -220,7 +220,7 @@ impl PartialEq for State {
 }
 
 impl State {
-    /// The state of a server that knows nothing yet.
+    /// Creates an empty state.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -303,7 +303,7 @@ impl State {
         self.applied_index = self.applied_index.max(index);
     }
 
-    /// Checks what every command needs, then decides, then remembers.
+    /// Runs the checks common to all commands, then decides the outcome and stores the result.
     fn decide(&mut self, context: &mut ApplyContext<'_>, command: &Command) -> CommandResult {
         let Some(body) = &command.body else {
             return CommandRefusal::invalid("the command has no body").into_command_result();
@@ -425,9 +425,9 @@ fn body_sha256(body: &Body) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// Reads. Lists are in order of their keys.
+/// Read accessors. Lists are sorted by key.
 impl State {
-    /// Where this state stands in history.
+    /// Returns this state's position in the history.
     #[must_use]
     pub fn position(&self) -> StatePosition {
         StatePosition {
@@ -452,10 +452,10 @@ impl State {
         self.now
     }
 
-    /// What changed after `after`, oldest first.
+    /// Returns the events since `after`, oldest first.
     ///
     /// # Errors
-    /// [`EventsDropped`] when some of it is no longer remembered.
+    /// Returns [`EventsDropped`] if some of the events are no longer retained.
     pub fn events_since(
         &self,
         after: StatePosition,
@@ -466,7 +466,7 @@ impl State {
     /// The same events, borrowed and without their positions.
     ///
     /// # Errors
-    /// [`EventsDropped`] when some of them are no longer remembered.
+    /// Returns [`EventsDropped`] if some of the events are no longer retained.
     pub fn events_after(
         &self,
         after: StatePosition,
@@ -499,7 +499,7 @@ impl State {
         self.entries.iter_after(after)
     }
 
-    /// Entries that have an end, the nearest first.
+    /// Entries that expire, earliest expiry first.
     pub fn entries_by_expiry(&self) -> impl Iterator<Item = &RegistrationEntry> {
         self.entries.iter_by_expiry()
     }
@@ -510,7 +510,7 @@ impl State {
         marked.filter(move |entry| entry.admin && entry.is_live(now))
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.entries.len()
@@ -521,7 +521,7 @@ impl State {
         self.entries.with_parent(parent)
     }
 
-    /// Entries that give this identity.
+    /// Returns the entries with this SPIFFE ID.
     pub fn entries_by_spiffe_id(&self, id: &SpiffeId) -> impl Iterator<Item = &RegistrationEntry> {
         self.entries.with_spiffe_id(id)
     }
@@ -534,7 +534,7 @@ impl State {
         self.entries.iter_by_spiffe_id(after)
     }
 
-    /// Entries that ask for this selector, among others perhaps.
+    /// Returns the entries that have this selector, possibly among others.
     pub fn entries_by_selector(
         &self,
         selector: &Selector,
@@ -637,7 +637,7 @@ impl State {
         self.audit.last_checkpoint.as_ref()
     }
 
-    /// How many serial numbers are taken.
+    /// Returns the number of serial numbers in use.
     #[must_use]
     pub fn unexpired_serial_count(&self) -> usize {
         self.serials.len()

@@ -32,7 +32,7 @@ mod objects;
 mod tests;
 
 const GROUP: &str = "cert-manager.io";
-/// How long an approver and the issuer have together.
+/// Combined timeout for approval and issuance.
 const ISSUANCE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Timeout for a whole attempt, including creating and deleting the request. A request older than this is no longer in
 /// use by any server.
@@ -41,7 +41,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The label that holds the Unix time after which any server may delete a request.
 const EXPIRES_LABEL: &str = "mintmark-expires";
-/// How many abandoned requests one attempt deletes.
+/// Maximum number of abandoned requests deleted per attempt.
 const CLEANUP_MAX: usize = 20;
 
 /// The `[upstream.cert_manager]` table.
@@ -101,7 +101,7 @@ pub struct Settings {
     issuer: String,
     kind: String,
     group: String,
-    /// `None` is the namespace of the server's pod.
+    /// Defaults to the namespace of the server's pod if `None`.
     namespace: Option<String>,
     access: KubernetesAccess,
     roots: PathBuf,

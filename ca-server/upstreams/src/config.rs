@@ -24,7 +24,7 @@ pub struct RawUpstream {
     pub vault: Option<vault::RawSettings>,
     pub cert_manager: Option<cert_manager::RawSettings>,
     pub offline: Option<RawOffline>,
-    /// Returns the cluster to a self-signed CA.
+    /// Reverts the cluster to a self-signed CA.
     pub none: bool,
 }
 

@@ -104,7 +104,7 @@ fn misconfigured(problem: impl Into<String>) -> UpstreamError {
     UpstreamError::new(UpstreamCause::Configuration, problem)
 }
 
-/// The contents of the files, which belong together.
+/// The matching contents of the issuer's files.
 struct Issuer {
     pinned: Pinned,
     native: FileKey,

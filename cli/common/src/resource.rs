@@ -1,5 +1,5 @@
-//! The parts of `list` and `show` that all resources share: finding an item by its ID or name, and printing it with
-//! the names of the objects that it refers to.
+//! The parts of `list`, `show` and `update` that all resources share: finding an item by its ID or name, and printing
+//! it with the names of the objects that it refers to.
 
 use mintmark_client::failure::{Exit, Failure};
 
@@ -8,16 +8,21 @@ use crate::names::Names;
 use crate::output::{OutputFormat, Record};
 use crate::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
 
-/// Finds the record with this ID, partial ID or name. A full ID takes precedence, so a name cannot shadow it.
-/// `resource` is the command that manages such records.
-pub fn find(mut records: Vec<Record>, input: &str, resource: &str) -> Result<Record, Failure> {
+/// Returns the ID of the record with this ID, partial ID or name. A full ID takes precedence, so a name cannot shadow
+/// it. Input that matches nothing is returned unchanged, so that it fails with the same exit code as any invalid ID.
+pub fn resolve_id(records: &[Record], input: &str) -> Result<String, Failure> {
     let is_partial = is_partial_id(input);
-    records.retain(|record| {
+    let matching = records.iter().filter(|record| {
         let id = record.id();
         id == input || record.has_name(input) || is_partial && matches_partial_id(&id, input)
     });
-    let ids: Vec<String> = records.iter().map(Record::id).collect();
-    let id = resolve_unique_id(input, &Vec::from_iter(ids.iter().map(String::as_str)))?;
+    let ids: Vec<String> = matching.map(Record::id).collect();
+    resolve_unique_id(input, &Vec::from_iter(ids.iter().map(String::as_str)))
+}
+
+/// Finds the record that [`resolve_id`] selects. `resource` is the command that manages such records.
+fn find(records: Vec<Record>, input: &str, resource: &str) -> Result<Record, Failure> {
+    let id = resolve_id(&records, input)?;
     let found = records.into_iter().find(|record| record.id() == id);
     found.ok_or_else(|| not_found(input, resource))
 }
@@ -28,7 +33,27 @@ pub fn not_found(input: &str, resource: &str) -> Failure {
         .with_next_step(format!("find it with `mintmark {resource} list`"))
 }
 
-/// Prints the record that [`find`] selects, with all of its fields.
+/// Returns the error for input that is not a valid ID and matches no item. Scripts rely on a malformed ID being a
+/// usage error.
+pub fn invalid_id(input: &str, resource: &str) -> Failure {
+    let message = format!("`{input}` is not a valid ID, and matches no {resource}");
+    Failure::new("MM-3004", Exit::Usage, message)
+        .with_next_step(format!("find it with `mintmark {resource} list`"))
+}
+
+/// Applies a repeatable flag of `update` to a list. Its values replace the list, and an empty value clears it.
+pub fn updated_list(given: &[String], old: Vec<String>) -> Vec<String> {
+    if given.is_empty() {
+        return old;
+    }
+    given
+        .iter()
+        .filter(|one| !one.is_empty())
+        .cloned()
+        .collect()
+}
+
+/// Prints the record that [`resolve_id`] selects, with all of its fields.
 pub async fn show(
     records: Vec<Record>,
     input: &str,
@@ -85,5 +110,13 @@ mod tests {
         assert_eq!(found("twin").unwrap_err(), "MM-3210");
         assert_eq!(found("c").unwrap_err(), "MM-3955");
         assert_eq!(found("").unwrap_err(), "MM-3955");
+    }
+
+    #[test]
+    fn a_repeatable_flag_keeps_replaces_or_clears_a_list() {
+        let update = |given: &[String]| updated_list(given, vec!["old".to_owned()]);
+        assert_eq!(update(&[]), ["old"]);
+        assert_eq!(update(&["new".to_owned()]), ["new"]);
+        assert_eq!(update(&[String::new()]), [""; 0]);
     }
 }

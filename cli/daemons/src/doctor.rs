@@ -75,7 +75,7 @@ fn configs(context: &Context) -> Vec<(DaemonRole, PathBuf)> {
     let installed = match &context.args.directory {
         Some(directory) if !directory.as_os_str().is_empty() => {
             let Some(installed) = context.args.installation(&context.host) else {
-                // `mintmark dev` keeps them here.
+                // `mintmark dev` stores its configuration files here.
                 let folder = directory.join("config");
                 let names = disk.list(&folder).unwrap_or_default();
                 let files = names.iter().filter(|name| name.ends_with(".toml"));

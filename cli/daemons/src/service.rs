@@ -26,7 +26,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 /// Directories of packaged units. An administrator's units take precedence.
 const PACKAGED_UNITS: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
-/// Directory of an administrator's units.
+/// Directory for systemd units installed by an administrator.
 const ADMIN_UNIT_DIR: &str = "/etc/systemd/system";
 /// Directories that systemd searches when a command is specified without a path.
 const SYSTEMD_SEARCH_PATH: [&str; 4] =

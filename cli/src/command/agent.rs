@@ -47,7 +47,13 @@ Example:
     #[cfg(not(feature = "daemons"))]
     Init(crate::without_daemons::DaemonCommand),
     /// List attested nodes.
-    #[command(after_help = "Examples:\n  mintmark agent list\n  mintmark agent list -o wide")]
+    #[command(after_help = "\
+An agent is offline if its SVID is valid but it is connected to no server. SPIRE agents poll the servers, so they are listed
+as active until their SVID expires.
+
+Examples:
+  mintmark agent list
+  mintmark agent list -o wide")]
     List(ConsistencyArgs),
     /// Show an attested node.
     #[command(

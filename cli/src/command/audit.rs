@@ -200,12 +200,12 @@ async fn show(index: u64, consistency: Consistency, context: &Context) -> Result
     let stream = consistency.send_request("read the log", range, |request| client.tail(request));
     let not_found = || resource::not_found(&index.to_string(), "audit");
     // The index is the only input, so a usage error means that it is past the end of the log.
-    let stream = stream.await.map_err(|failure| match failure.exit() {
+    let past_the_end = |failure: Failure| match failure.exit() {
         Exit::Usage => not_found().with_reason(failure.reason()),
         _ => failure,
-    });
-    let message = stream?.message().await;
-    let message = message.map_err(|e| Failure::from_status("read the log", &e))?;
+    };
+    let message = stream.await.map_err(past_the_end)?.message().await;
+    let message = message.map_err(|e| past_the_end(Failure::from_status("read the log", &e)))?;
     // The server skips events that the caller may not see.
     let message = message.filter(|message| message.first_index == index);
     match message.as_ref().and_then(|message| message.leaves.first()) {

@@ -110,7 +110,7 @@ pub async fn run(command: AuthenticatorCommand, context: &Context) -> Result<(),
         AuthenticatorCommand::Withdraw { id } => {
             let id = match is_long(&id) {
                 true => id,
-                false => resource::find(list(context).await?, &id, "authenticator")?.id(),
+                false => resource::resolve_id(&list(context).await?, &id)?,
             };
             let mut client = connect_approvals(context).await?;
             let asked = client.withdraw_authenticator(wire::WithdrawAuthenticatorRequest { id });

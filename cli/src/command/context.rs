@@ -12,6 +12,7 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::remote::contexts::{ClusterContext, ContextName, Contexts, LOCAL_CONTEXT};
+use mintmark_client::remote::identity::IdentitySource;
 use mintmark_client::remote::{RemoteCluster, trust};
 use mintmark_identity::cluster_trust::ClusterAuthorities;
 use mintmark_identity::statement::TrustDomainKeyPin;
@@ -69,7 +70,8 @@ Examples:
     },
     /// Change the servers or the identity of a context.
     #[command(after_help = "\
-The servers must have the context's pin. Unspecified fields are left unchanged.
+The servers must have the context's pin. Unspecified fields are left unchanged, and MINTMARK_SERVER and
+MINTMARK_IDENTITY are ignored. To remove the identity, pass an empty value to --identity.
 
 Examples:
   mintmark context update prod --server ca4.example.org
@@ -122,6 +124,7 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
         ContextCommand::Update { name } => {
             let contexts = Contexts::require_for_user(&context.host)?;
             let old = contexts.get(&ContextName::parse(&name)?)?;
+            check_identity(context).await?;
             let args = AddArgs {
                 name,
                 trust_domain: Some(old.trust_domain.clone()),
@@ -175,6 +178,18 @@ pub async fn run(command: ContextCommand, context: &Context) -> Result<(), Failu
 fn print_current(current: &str, context: &Context) -> Result<(), Failure> {
     let current = record! { "current": current => label("current") };
     context.output.print_record(&current)
+}
+
+/// Prevents a mistyped `--identity` from replacing one that works. A SPIFFE ID is only parsed, because the agent may
+/// issue it to another process.
+async fn check_identity(context: &Context) -> Result<(), Failure> {
+    let given = context.args.identity.as_deref();
+    let given = given.filter(|path| !path.as_os_str().is_empty());
+    let source = given.map(IdentitySource::parse).transpose()?;
+    if let Some(source @ IdentitySource::Directory(_)) = source {
+        source.load(&context.args, &context.host).await?;
+    }
+    Ok(())
 }
 
 /// Saves a context. `old` supplies the servers and the identity that the flags do not.

@@ -666,11 +666,10 @@ mod tests {
             ..FieldArgs::default()
         };
         let refused = given.into_new(None, Timestamp::UNIX_EPOCH).unwrap_err();
-        let refused = refused.to_string();
-        assert!(
-            refused.contains("needs --parent-id, --selector\n"),
-            "{refused}"
-        );
+        assert_eq!(refused.code(), "MM-3205");
+        let words = refused.message().split([' ', ',']);
+        let flags = Vec::from_iter(words.filter(|word| word.starts_with("--")));
+        assert_eq!(flags, ["--parent-id", "--selector"]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use mintmark_proto::spire::trustdomain as spire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use tonic::transport::Channel;
 
-use self::accept::AcceptArgs;
+use self::accept::{AcceptArgs, UpdateArgs};
 use self::document::{describe, key_warnings};
 use self::invitation::format_invitation;
 
@@ -89,11 +89,14 @@ Example:
         /// Trust domain name.
         trust_domain: TrustDomain,
     },
-    /// Replace the bundle endpoint or the bundle of a federated trust domain.
+    /// Change the bundle endpoint or the bundle of a federated trust domain.
     #[command(after_help = "\
-Example:
-  mintmark federation update partner.example --invitation invitation.txt")]
-    Update(AcceptArgs),
+Unspecified fields are left unchanged. If the trust domain has a bundle endpoint, the servers fetch its bundle immediately.
+
+Examples:
+  mintmark federation update partner.example --invitation invitation.txt
+  mintmark federation update partner.example --url https://ca2.partner.example:8443")]
+    Update(UpdateArgs),
 }
 
 pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Failure> {
@@ -108,12 +111,7 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
             let warnings = accept::run(&args, channel.clone(), context).await?;
             show_change(channel, name, before.as_ref(), warnings, context).await
         }
-        FederationCommand::Update(args) => {
-            let name = &args.trust_domain;
-            let before = find(channel.clone(), name, Consistency::Linearizable).await?;
-            let warnings = accept::run(&args, channel.clone(), context).await?;
-            show_change(channel, name, Some(&before), warnings, context).await
-        }
+        FederationCommand::Update(args) => update(args, channel, context).await,
         FederationCommand::List(freshness) => {
             let domains = list_domains(channel, freshness.consistency).await?;
             context
@@ -139,6 +137,26 @@ pub async fn run(command: FederationCommand, context: &Context) -> Result<(), Fa
         }
         FederationCommand::Remove { trust_domain } => remove(channel, trust_domain, context).await,
     }
+}
+
+async fn update(args: UpdateArgs, channel: Channel, context: &Context) -> Result<(), Failure> {
+    let name = &args.trust_domain.clone();
+    let before = find(channel.clone(), name, Consistency::Linearizable).await?;
+    let args = args.merge(before.endpoint.as_ref())?;
+    let mut warnings = accept::run(&args, channel.clone(), context).await?;
+    // Any change clears the recorded failure, so a failing endpoint would appear healthy until the next fetch.
+    if args.is_bundle_only() && before.endpoint.is_some() {
+        let refreshed = accept::refresh(&mut TrustDomainClient::new(channel.clone()), name).await;
+        if let Err(failure) = refreshed {
+            let warning = format!(
+                "the bundle is saved, but not refreshed: {}",
+                failure.reason()
+            );
+            print_note(&format!("warning: {warning}"));
+            warnings.push(warning);
+        }
+    }
+    show_change(channel, name, Some(&before), warnings, context).await
 }
 
 async fn invite(channel: Channel, context: &Context) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
 use mintmark_cli_common::resource;
+use mintmark_cli_common::short_ids::is_partial_id;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
@@ -23,6 +24,7 @@ use tonic::transport::Channel;
 use self::create_args::CreateArgs;
 pub use self::create_args::GrantFileEntry;
 pub use self::end_time::EndTime;
+use self::end_time::OptionalEndTime;
 
 /// Subcommands of `mintmark grant`.
 #[derive(Debug, Subcommand)]
@@ -31,11 +33,14 @@ pub enum GrantCommand {
     #[command(after_help = "\
 If a grant with the same selectors, role and scope exists, it is updated, which also confirms it after a review.
 
+Grants require role-based access control, so run `governance enable` first. For read-only access, use the auditor role.
+
 Use --reason to record a justification, such as a ticket number, as the basis of the grant. It is stored unencrypted, so do
 not include personal names.
 
 Selectors:
   oidc:group:NAME    a group reported by the identity provider at sign-in
+  oidc:sub:ID        one user; `operator show NAME` lists a user's selectors after their first sign-in
   key:id:ID          an API key
   spiffe:id:ID       the SPIFFE ID of a workload or an operator
 
@@ -43,6 +48,7 @@ Examples:
   mintmark grant create --who oidc:group:acme-leads --role tenant --scope /acme --review-by 90d
   mintmark grant create --who spiffe:id:spiffe://example.org/ci --role developer --scope /lab
   mintmark grant create --who oidc:group:oncall --role security --expires-at 8h --reason OPS-512
+  mintmark grant create --who oidc:sub:248289761001 --role auditor
   mintmark grant create --file grants.toml
 
 A file has one table for each grant:
@@ -58,18 +64,18 @@ A file has one table for each grant:
     /// Show a grant.
     #[command(after_help = "Example:\n  mintmark grant show 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Show {
-        /// Grant ID, from `mintmark grant list`.
-        #[arg(value_name = "GRANT_ID")]
-        id: GrantId,
+        /// Grant ID from `mintmark grant list`, or a prefix or suffix of it.
+        #[arg(value_name = "GRANT_ID", value_parser = whole_or_partial_id)]
+        id: String,
         #[command(flatten)]
         freshness: ConsistencyArgs,
     },
     /// Delete grants, revoking their roles immediately.
     #[command(after_help = "Example:\n  mintmark grant delete 5b0e6f7a8b9c4d51a8f2660e9d4b1c0d")]
     Delete {
-        /// Grant IDs, from `mintmark grant list`.
-        #[arg(value_name = "GRANT_ID", required = true)]
-        ids: Vec<GrantId>,
+        /// Grant IDs from `mintmark grant list`, or a prefix or suffix of each.
+        #[arg(value_name = "GRANT_ID", required = true, value_parser = whole_or_partial_id)]
+        ids: Vec<String>,
     },
     /// Change the expiry or the review date of a grant.
     #[command(after_help = "\
@@ -83,15 +89,37 @@ Example:
 
 #[derive(Debug, Args)]
 pub struct UpdateArgs {
-    /// Grant ID, from `mintmark grant list`.
-    #[arg(value_name = "GRANT_ID")]
-    id: GrantId,
-    /// When the grant expires, as a duration such as 8h or 90d, or a date.
+    /// Grant ID from `mintmark grant list`, or a prefix or suffix of it.
+    #[arg(value_name = "GRANT_ID", value_parser = whole_or_partial_id)]
+    id: String,
+    /// When the grant expires: a duration such as 8h or 90d, a date, or `never`.
     #[arg(long, value_name = "TIME")]
-    expires_at: Option<EndTime>,
-    /// When the grant lapses unless it is confirmed, as a duration such as 90d or a date.
+    expires_at: Option<OptionalEndTime>,
+    /// When the grant lapses unless it is confirmed: a duration such as 90d, a date, or `never`.
     #[arg(long, value_name = "TIME")]
-    review_by: Option<EndTime>,
+    review_by: Option<OptionalEndTime>,
+}
+
+fn whole_or_partial_id(text: &str) -> Result<String, String> {
+    match text.parse::<GrantId>() {
+        Err(error) if !is_partial_id(text) => Err(error.to_string()),
+        _ => Ok(text.to_owned()),
+    }
+}
+
+/// Expands a partial ID. A whole ID is used without a lookup, so that deleting a grant depends on nothing else.
+async fn resolve(
+    client: &mut GovernanceClient<Channel>,
+    input: &str,
+    consistency: Consistency,
+) -> Result<GrantId, Failure> {
+    if let Ok(id) = input.parse() {
+        return Ok(id);
+    }
+    let grants = list_grants(client, consistency).await?;
+    let records = Vec::from_iter(grants.iter().map(|one| describe(one, one.created_at)));
+    let id = resource::resolve_id(&records, input)?.parse();
+    id.map_err(|_| resource::invalid_id(input, "grant"))
 }
 
 pub(super) fn describe(grant: &Grant, now: Timestamp) -> Record {
@@ -134,7 +162,7 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
         }
         GrantCommand::Show { id, freshness } => {
             let mut client = connect_governance(context).await?;
-            let grant = find(&mut client, id, freshness.consistency).await?;
+            let grant = find(&mut client, &id, freshness.consistency).await?;
             resource::print_one(describe(&grant, context.now()), context).await
         }
         GrantCommand::Update(args) => update(args, context).await,
@@ -144,9 +172,10 @@ pub async fn run(command: GrantCommand, context: &Context) -> Result<(), Failure
 
 async fn find(
     client: &mut GovernanceClient<Channel>,
-    id: GrantId,
+    input: &str,
     consistency: Consistency,
 ) -> Result<Grant, Failure> {
+    let id = resolve(client, input, consistency).await?;
     let mut grants = list_grants(client, consistency).await?.into_iter();
     grants.find(|grant| grant.id == id).ok_or_else(|| {
         let what = format!("grant {id} not found");
@@ -156,12 +185,12 @@ async fn find(
 
 async fn update(args: UpdateArgs, context: &Context) -> Result<(), Failure> {
     let mut client = connect_governance(context).await?;
-    let old = find(&mut client, args.id, Consistency::Linearizable).await?;
-    let resolve = |end: Option<EndTime>| end.map(|end| end.resolve(context.now()));
+    let old = find(&mut client, &args.id, Consistency::Linearizable).await?;
+    let resolve = |end: OptionalEndTime| end.0.map(|end| end.resolve(context.now()));
     let reason = context.args.approval.reason.as_ref();
     let grant = Grant {
-        until: resolve(args.expires_at).or(old.until),
-        review_by: resolve(args.review_by).or(old.review_by),
+        until: args.expires_at.map_or(old.until, resolve),
+        review_by: args.review_by.map_or(old.review_by, resolve),
         basis: reason.unwrap_or(&old.basis).clone(),
         ..old.clone()
     };
@@ -210,8 +239,12 @@ pub(super) fn print_grants(grants: &[Grant], context: &Context) -> Result<(), Fa
     }
 }
 
-async fn delete(ids: &[GrantId], context: &Context) -> Result<(), Failure> {
+async fn delete(inputs: &[String], context: &Context) -> Result<(), Failure> {
     let mut client = connect_governance(context).await?;
+    let mut ids = Vec::new();
+    for input in inputs {
+        ids.push(resolve(&mut client, input, Consistency::Linearizable).await?);
+    }
     let mut deleted = Vec::new();
     for id in ids {
         let asked = wire::EndGrantRequest { id: id.to_string() };

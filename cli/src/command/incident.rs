@@ -110,7 +110,7 @@ pub struct OpenArgs {
     /// Time of detection in UTC, such as 09:40, 2h (ago) or 2027-01-31T09:40:00Z (default: now).
     #[arg(long, value_name = "TIME")]
     aware: Option<DetectionTime>,
-    /// Notification duty that applies. Can be repeated (default: gdpr).
+    /// Applicable notification requirement. Can be repeated (default: gdpr).
     #[arg(long = "duty", value_name = "DUTY")]
     duties: Vec<DutyChoice>,
     /// Contractual deadline for notifying customers.

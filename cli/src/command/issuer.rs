@@ -60,10 +60,12 @@ Examples:
     },
     /// Change an issuer. Unspecified fields are left unchanged.
     #[command(mut_arg("replace", |arg| arg.hide(true)), after_help = "\
-A repeatable flag replaces the whole list.
+A repeatable flag replaces the whole list, and an empty value clears it. To stop using a --keys file, create the issuer again
+with --replace.
 
-Example:
-  mintmark issuer update prod --keys jwks.json")]
+Examples:
+  mintmark issuer update prod --keys jwks.json
+  mintmark issuer update circle --claim=")]
     Update(AddArgs),
 }
 
@@ -136,16 +138,14 @@ impl AddArgs {
         context: &Context,
     ) -> Result<wire::TokenIssuer, Failure> {
         let keys = self.keys.as_deref().map(|path| context.read_text(path));
-        let old = old.unwrap_or_default();
+        let mut old = old.unwrap_or_default();
         let old_platform = PlatformArg::from_str(platform_name(&old), true).ok();
         let text = |old: String| Some(old).filter(|old| !old.is_empty());
-        let list = |given: &[String], old| {
-            if given.is_empty() {
-                old
-            } else {
-                given.to_vec()
-            }
-        };
+        // The other platforms have predefined claims.
+        if self.platform.is_some_and(|new| new != PlatformArg::Other) {
+            old.owner_claims.clear();
+            old.claims.clear();
+        }
         let document = IssuerDocument {
             name: self.name.clone(),
             platform: self.platform.or(old_platform),
@@ -153,8 +153,8 @@ impl AddArgs {
             audience: self.audience.clone().or(text(old.audience)),
             keys: keys.transpose()?.or(String::from_utf8(old.keys).ok()),
             keys_file: None,
-            owner_claims: list(&self.owner_claim, old.owner_claims),
-            claims: list(&self.claim, old.claims),
+            owner_claims: resource::updated_list(&self.owner_claim, old.owner_claims),
+            claims: resource::updated_list(&self.claim, old.claims),
         };
         document.to_wire()
     }
@@ -268,6 +268,8 @@ fn describe(issuer: &wire::TokenIssuer, parent_id: &str) -> Record {
         "keys": if issuer.keys.is_empty() { "published" } else { "given" } => wide("KEYS");
         "parent_id": parent_id => wide("PARENT ID");
         "owner_selectors": selectors;
+        "owner_claims": issuer.owner_claims => omit_empty, optional_label("owner claims");
+        "claims": issuer.claims => omit_empty, optional_label("claims");
         "warnings": issuer_warnings(issuer) => omit_empty;
         _: next => label("next");
     }

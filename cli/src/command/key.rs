@@ -11,7 +11,7 @@ use mintmark_cli_common::resource;
 use mintmark_cli_common::short_ids::is_long;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
-use mintmark_client::failure::Failure;
+use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::signin::v1 as wire;
 use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
@@ -123,19 +123,22 @@ pub async fn run(command: KeyCommand, context: &Context) -> Result<(), Failure> 
             overlap,
             secret_args,
         } => {
+            let id = resolve(&mut client, id).await?;
             let asked = wire::RotateKeyRequest {
-                id: resolve(&mut client, id).await?,
+                id: id.clone(),
                 life_seconds: secret_args.ttl.0.into(),
                 overlap_seconds: overlap,
             };
             let call = async |asked| client.rotate_key(asked).await;
-            let made = send_with_approval(context, "rotate the key", asked, call).await?;
+            let made = send_with_approval(context, "rotate the key", asked, call).await;
+            let made = made.map_err(|failure| suggest_list(failure, &id))?;
             hand_out(made, secret_args.write, context)
         }
         KeyCommand::Revoke { id } => {
             let id = resolve(&mut client, id).await?;
             let asked = client.revoke_key(wire::RevokeKeyRequest { id: id.clone() });
-            send_request("revoke the key", asked).await?;
+            let revoked = send_request("revoke the key", asked).await;
+            revoked.map_err(|failure| suggest_list(failure, &id))?;
             context
                 .output
                 .print_record(&record! { "revoked": id => label("revoked") })
@@ -152,7 +155,15 @@ async fn list(client: &mut SignInClient<Channel>) -> Result<Vec<Record>, Failure
 async fn resolve(client: &mut SignInClient<Channel>, input: String) -> Result<String, Failure> {
     match is_long(&input) {
         true => Ok(input),
-        false => Ok(resource::find(list(client).await?, &input, "key")?.id()),
+        false => resource::resolve_id(&list(client).await?, &input),
+    }
+}
+
+/// The server rejects an unknown label as a malformed ID, so point to the list of labels.
+fn suggest_list(failure: Failure, id: &str) -> Failure {
+    match failure.exit() == Exit::Usage && !is_long(id) {
+        true => failure.with_next_step("specify an ID or label from `mintmark key list`"),
+        false => failure,
     }
 }
 

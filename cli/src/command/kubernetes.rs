@@ -7,6 +7,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_cli_common::federation::{federated_names, warn_about_unknown_domains};
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
+use mintmark_cli_common::resource::updated_list;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
@@ -52,10 +53,12 @@ Examples:
     },
     /// Change the settings of a connected cluster, and delete the entries that they no longer allow.
     #[command(mut_arg("replace", |arg| arg.hide(true)), after_help = "\
-Unspecified settings are left unchanged. A repeatable flag replaces the whole list.
+Unspecified settings are left unchanged. A repeatable flag replaces the whole list. An empty value clears any setting
+except the scope and the namespace.
 
-Example:
-  mintmark kubernetes update west --scope /ns/shop --scope /ns/billing")]
+Examples:
+  mintmark kubernetes update west --scope /ns/shop --scope /ns/billing
+  mintmark kubernetes update west --dns-suffix=")]
     Update(Box<ConnectArgs>),
 }
 
@@ -118,13 +121,12 @@ impl ConnectArgs {
 
     /// Overrides the settings of `base` with the flags that were given.
     fn apply_to(&self, base: wire::Cluster) -> wire::Cluster {
-        let list = |given: Vec<String>, old| if given.is_empty() { old } else { given };
-        let identities = self.identities.iter().map(Scope::to_string).collect();
+        let identities = Vec::from_iter(self.identities.iter().map(Scope::to_string));
         wire::Cluster {
             name: base.name,
-            identities: list(identities, base.identities),
-            dns_suffixes: list(self.dns_suffix.clone(), base.dns_suffixes),
-            federates_with: list(self.federates_with.clone(), base.federates_with),
+            identities: updated_list(&identities, base.identities),
+            dns_suffixes: updated_list(&self.dns_suffix, base.dns_suffixes),
+            federates_with: updated_list(&self.federates_with, base.federates_with),
             namespace: self.namespace.clone().unwrap_or(base.namespace),
             signer_name: self.signer_name.clone().unwrap_or(base.signer_name),
             class_name: self.class_name.clone().unwrap_or(base.class_name),
@@ -241,7 +243,8 @@ async fn connect(
         && let Some(known) =
             federated_names(context.args.connect_server(&context.host).await?).await
     {
-        warn_about_unknown_domains(args.federates_with.iter(), &known);
+        let names = args.federates_with.iter().filter(|name| !name.is_empty());
+        warn_about_unknown_domains(names, &known);
     }
     let name = &args.name;
     let info = match listed.clusters.iter().find(|info| name_of(info) == name) {

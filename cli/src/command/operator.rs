@@ -78,7 +78,8 @@ async fn resolve(input: &str, context: &Context) -> Result<String, Failure> {
         return Ok(id.to_string());
     }
     let records = list(Consistency::Linearizable, context).await?;
-    Ok(resource::find(records, input, "operator")?.id())
+    let id = parse_id(&resource::resolve_id(&records, input)?).map(|id| id.to_string());
+    id.ok_or_else(|| resource::invalid_id(input, "operator"))
 }
 
 fn parse_operator(wire: Option<&state::Operator>) -> Result<Operator, Failure> {

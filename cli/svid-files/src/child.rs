@@ -22,7 +22,7 @@ use nix::unistd::{Pid, dup2_stdin, dup2_stdout, getpgrp, tcgetpgrp, tcsetpgrp};
 pub use self::inherited::was_ignored;
 use self::signals::{CaughtSignals, raise_default};
 
-/// How a wrapped command ended.
+/// The outcome of a wrapped command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Outcome {

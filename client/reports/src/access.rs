@@ -1,4 +1,4 @@
-//! Lists who has which role, by name.
+//! Lists role assignments by holder name.
 //!
 //! A user's groups are reported to the cluster only at sign-in, so the list omits group members who have not signed in.
 

@@ -97,7 +97,7 @@ impl Assessment {
     pub async fn seal(mut self, format: FileFormat) -> Result<String, Failure> {
         let report = &mut self.report;
         report.samples = self.prover.prove(self.counts.samples()).await?;
-        // Proving may have waited for a newer checkpoint.
+        // Proof generation may have waited for a newer checkpoint.
         report.checkpoint = self.prover.checkpoint().to_owned();
         for result in report
             .controls

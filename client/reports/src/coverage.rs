@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use super::document::CoveredPeriod;
 use super::facts::ClusterFacts;
 
-/// The extent of the audit log, and its holes.
+/// The range that the audit log covers, and any gaps.
 #[derive(Debug, Default)]
 pub struct LogHistory {
     /// The time of the first event that the caller may read.
@@ -77,7 +77,7 @@ impl LogHistory {
         Ok(history)
     }
 
-    /// Accounts for an event of the requested period.
+    /// Records an event from the requested period.
     pub fn observe(&mut self, leaf: &Leaf) {
         if leaf.action == LOST_LEAF_ACTION {
             self.lost = self.lost.saturating_add(1);
@@ -162,7 +162,7 @@ async fn first_event_time(start: u64, channel: &Channel) -> Result<Option<Timest
     while let Some(message) = stream.message().await.map_err(failed)? {
         for (index, bytes) in (message.first_index..).zip(&message.leaves) {
             let leaf = read_leaf_at(index, bytes)?;
-            // A lost event has no time of its own.
+            // A lost event has no timestamp of its own.
             if leaf.action != LOST_LEAF_ACTION {
                 return Ok(Some(Timestamp::from_unix_millis(leaf.time_ms)));
             }

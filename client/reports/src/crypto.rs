@@ -52,7 +52,7 @@ pub struct KeyUse {
 #[derive(Debug)]
 pub struct CryptoInventory {
     pub keys: Vec<KeyUse>,
-    /// Limits of the inventory that a reader must know.
+    /// Caveats that readers of the inventory need to be aware of.
     pub notes: Vec<&'static str>,
     trust_domain: String,
 }

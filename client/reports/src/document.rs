@@ -25,7 +25,7 @@ pub struct Report {
     pub framework: String,
     pub title: String,
     pub trust_domain: String,
-    /// `None` if the author's role does not reveal it.
+    /// `None` if the author's role lacks permission to view this setting.
     #[serde(default)]
     pub development: Option<bool>,
     /// The requested period.
@@ -34,7 +34,7 @@ pub struct Report {
     /// The part of the requested period that the audit log covers, if any.
     #[serde(default)]
     pub covered: Option<CoveredPeriod>,
-    /// Limits of the evidence that a reader must know.
+    /// Caveats that readers of the evidence need to be aware of.
     #[serde(default)]
     pub warnings: Vec<String>,
     pub made_at: String,
@@ -66,7 +66,7 @@ pub struct CoveredPeriod {
     pub until: String,
 }
 
-/// One role of one holder.
+/// A single role assignment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     pub name: String,
@@ -149,7 +149,7 @@ pub struct SampleLeaf {
     pub action: String,
     pub subject: String,
     pub decision: String,
-    /// The leaf's bytes in base64, like the hashes.
+    /// The leaf's bytes, base64-encoded like the hashes.
     pub leaf: String,
     pub hashes: Vec<String>,
 }

@@ -39,7 +39,7 @@ pub struct ClusterFacts {
     pub cluster_wide: Option<ClusterWideFacts>,
 }
 
-/// Facts that belong to no scope.
+/// Cluster-wide facts, which are not tied to a scope.
 #[derive(Debug, Default)]
 pub struct ClusterWideFacts {
     pub status: cluster::Status,

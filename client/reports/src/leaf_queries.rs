@@ -167,7 +167,7 @@ fn is_done(leaf: &Leaf, actions: &[&str]) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct LeafQueryMatches {
     pub count: u64,
-    /// The most recent matches that still have their contents.
+    /// The most recent matches whose contents are still available.
     pub samples: VecDeque<Leaf>,
 }
 

@@ -72,7 +72,7 @@ impl LogProver {
         &self.note
     }
 
-    /// Proves each distinct leaf, in log order.
+    /// Obtains a proof for each distinct leaf, in log order.
     pub async fn prove<'a>(
         &mut self,
         leaves: impl Iterator<Item = &'a Leaf>,

@@ -126,7 +126,7 @@ pub const STATE_QUERIES: &[StateQuery] = &[
 
 /// Age at which a backup is considered stale. Matches the alert.
 const BACKUP_MAX_AGE: Duration = Duration::from_hours(8 * 24);
-/// The most admin entries that a server lists.
+/// Maximum number of admin entries that a server returns.
 const ADMIN_ENTRIES_MAX: usize = 100;
 
 fn answer(summary: impl Into<String>, gap: Option<&str>) -> StateFinding {

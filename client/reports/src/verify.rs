@@ -15,7 +15,7 @@ use super::document::{FORMAT, Report, SampleLeaf};
 use super::html::embedded_report;
 use super::seal::{TextWithProof, extract_proof, leaf_subject, normalize_line_endings};
 
-/// The facts that verification established.
+/// The result of successfully verifying a report.
 #[derive(Debug)]
 pub struct VerifiedReport {
     pub report: Report,

@@ -91,11 +91,11 @@ mod digits {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedTrust {
-    /// Its epoch and sequence. Older statements are rejected.
+    /// The statement's epoch and sequence number. Older statements are rejected.
     pub position: (u64, u64),
     /// When it was fetched, in Unix seconds.
     pub asked_at: i64,
-    /// The SPIFFE bundle document in it.
+    /// The SPIFFE bundle document from the statement.
     pub bundle: String,
 }
 

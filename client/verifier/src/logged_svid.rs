@@ -16,7 +16,7 @@ const ISSUANCE_TIME_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 /// The properties of an SVID that identify its audit event.
 #[derive(Debug)]
 pub struct LoggedSvid {
-    /// The file that errors name.
+    /// The file path to report in errors.
     pub(crate) file: PathBuf,
     pub(crate) svid_hash: Vec<u8>,
     /// Start of the SVID's validity period, which is a few seconds before its audit event.

@@ -1,4 +1,4 @@
-//! The client of a server's audit service.
+//! A client for a server's audit service.
 
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_proto::mintmark::audit::v1::audit_client::AuditClient;

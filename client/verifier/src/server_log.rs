@@ -23,7 +23,7 @@ pub struct VerifiedServerLog {
     pub leaves: u64,
     /// Number of leaves for which only the hash could be verified, because they are erased or lost.
     pub only_hashes: u64,
-    /// Number of those that disk damage has destroyed.
+    /// Number of leaves lost to disk corruption.
     pub lost: u64,
     pub root: Hash,
     pub checkpoint_size: u64,

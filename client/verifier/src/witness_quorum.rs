@@ -16,7 +16,7 @@ use crate::signed_log::tampered_log_error;
 #[derive(Debug, Default)]
 pub struct WitnessQuorum(Option<WitnessPolicy>);
 
-/// The output form of a cosigning witness.
+/// A cosigning witness, as shown in the output.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cosigner {
     name: String,

@@ -73,10 +73,10 @@ pub fn answer(
     proof.ok_or_else(|| CloudError::Credentials("the AWS credentials are malformed".to_owned()))
 }
 
-/// Returns the token that a role's credentials have.
+/// Returns the session token from a role's credentials.
 ///
 /// # Errors
-/// If they are long-term access keys, which cannot attest.
+/// Fails for long-term access keys, which cannot be used for attestation.
 pub fn session_token(credentials: &Credentials) -> Result<&str, CloudError> {
     credentials.session_token().ok_or_else(|| {
         let problem =
@@ -155,7 +155,7 @@ impl AwsClient {
     /// Checks that STS is reachable by sending dummy credentials and expecting them to be rejected as invalid.
     ///
     /// # Errors
-    /// If STS does not respond in that way.
+    /// Fails if STS does not return the expected rejection.
     pub async fn reach_sts(&self, region: &Region) -> Result<(), CloudError> {
         let endpoint = Service::Sts.endpoint(region, &self.environment)?;
         let body = request_body();

@@ -90,7 +90,7 @@ pub struct AwsClient {
 #[derive(Debug)]
 struct AssumedRole {
     account: String,
-    /// With its path, if it has one.
+    /// The role name, including its path if it has one.
     name: String,
     credentials: CredentialCache<Credentials>,
 }
@@ -138,7 +138,7 @@ impl AwsClient {
         imds.ok()?.region().await
     }
 
-    /// Returns the ARN as which this client calls AWS.
+    /// Returns the ARN of the identity that this client uses to call AWS.
     ///
     /// # Errors
     /// If the call fails.
@@ -147,7 +147,7 @@ impl AwsClient {
         parse_caller(&response.await?)
     }
 
-    /// Calls an operation of KMS.
+    /// Calls a KMS operation.
     ///
     /// # Errors
     /// If the call fails.

@@ -124,7 +124,7 @@ pub(super) fn session_name(client: &CloudClient, environment: &Environment) -> S
     let mut name = client.host().machine_name().unwrap_or_default();
     name.retain(|one| one.is_ascii_alphanumeric() || "-._".contains(one));
     name.truncate(64);
-    // STS requires two characters.
+    // STS requires at least two characters.
     if name.len() < 2 {
         name.insert_str(0, "mintmark");
     }

@@ -22,7 +22,7 @@ const GRAPH_PATH: &str = "/providers/Microsoft.ResourceGraph/resources?api-versi
 /// The largest VM sizes have this many network interfaces.
 const INTERFACES_MAX: usize = 16;
 
-/// The place of a VM within its subscription.
+/// Identifies a VM within its subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
     resource_group: String,

@@ -43,7 +43,7 @@ impl AttestedDocument {
     /// Returns the PKCS#7 message.
     ///
     /// # Errors
-    /// If the document has another encoding.
+    /// If the document uses a different encoding.
     pub fn decode(&self) -> Result<Vec<u8>, Pkcs7Error> {
         let text: String = self.signature.split_ascii_whitespace().collect();
         let decoded = STANDARD

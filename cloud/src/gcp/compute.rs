@@ -119,7 +119,7 @@ impl Compute {
     /// exists.
     ///
     /// # Errors
-    /// If the API does not tell.
+    /// If the request fails for any reason other than a deleted instance.
     pub async fn instance(&self, instance: &InstanceRef) -> Result<Option<Instance>, CloudError> {
         let (collection, id) = (instance.collection(), &instance.id);
         let path = format!("{collection}/{id}?fields=id,tags,labels,metadata");
@@ -170,7 +170,7 @@ impl Compute {
         for zone in instances.chunk_by(|a, b| a.project == b.project && a.zone == b.zone) {
             let Some(first) = zone.first() else { continue };
             let listed = match self.list(first, zone).await {
-                // The whole project may be gone.
+                // The entire project may have been deleted.
                 Err(CloudError::Rejected { status: 404, .. }) => Items::default(),
                 listed => listed?,
             };

@@ -23,7 +23,7 @@ impl MetadataServer {
     /// Checks that the service account is attached to the VM.
     ///
     /// # Errors
-    /// If it is not, or the server is unavailable.
+    /// If the service account is not attached, or the metadata server is unavailable.
     pub async fn check_service_account(&self) -> Result<(), CloudError> {
         successful(SERVICE, &self.get("email").await?).map(drop)
     }

@@ -26,7 +26,7 @@ const RSA_BITS: std::ops::RangeInclusive<usize> = 2_048..=8_192;
 /// Members that only appear in private or symmetric keys (RFC 7518 section 6).
 const PRIVATE_MEMBERS: [&str; 8] = ["d", "p", "q", "dp", "dq", "qi", "oth", "k"];
 
-/// The elliptic curves that JWS signs with.
+/// The elliptic curves used for JWS signatures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Curve {
     /// NIST P-256.
@@ -56,7 +56,7 @@ impl Curve {
         }
     }
 
-    /// Bytes of one coordinate.
+    /// Returns the size of one coordinate in bytes.
     const fn size(self) -> usize {
         match self {
             Self::P256 => 32,
@@ -124,7 +124,7 @@ pub enum JwkError {
     /// The RSA modulus or exponent is outside the safe range.
     #[error("RSA key has {bits} bits or a bad exponent; 2048 to 8192 bits are allowed")]
     InvalidRsaParameters {
-        /// Bits of the modulus.
+        /// The size of the modulus in bits.
         bits: usize,
     },
     /// The bytes are not a SubjectPublicKeyInfo of a known algorithm.
@@ -272,7 +272,7 @@ impl Jwk {
         Ok(Self(Key::Ed25519 { x }))
     }
 
-    /// The curve, for an elliptic-curve key of JWS.
+    /// Returns the curve if this is a JWS elliptic-curve key.
     #[must_use]
     pub const fn curve(&self) -> Option<Curve> {
         match self.0 {

@@ -27,13 +27,13 @@ use crate::tls13_signatures;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerRejected {
-    /// Its chain is not a valid X.509-SVID.
+    /// The peer's chain is not a valid X.509-SVID.
     #[error("peer did not present a valid X.509-SVID")]
     Svid(#[from] X509SvidError),
     /// The peer's chain does not belong to a server of this cluster.
     #[error("peer is not a server of this cluster")]
     NotClusterServer(#[from] PeerCertificateError),
-    /// It is authenticated but not authorized.
+    /// The peer is authenticated but not authorized.
     #[error("{0} is not authorized here")]
     Unauthorized(SpiffeId),
 }
@@ -42,7 +42,7 @@ pub enum PeerRejected {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum PeerVerification {
-    /// Against trust bundles, as between workloads.
+    /// Verify against trust bundles, as workloads do.
     Bundles(BundleTrustPolicy),
     /// Verifies against the cluster's own authorities. Used between servers, agents and operator tools.
     Cluster(ClusterAuthoritiesPolicy),

@@ -267,7 +267,7 @@ impl AgentContext {
             metrics: Arc::clone(&self.metrics),
             cache_limit: config.limits.x509_svids,
             loop_waker: rotation_waker,
-            // Until the first plan, assume that cached entries do.
+            // Until the first plan is computed, assume that any cached entries need SVIDs.
             needs_svids: watch::Sender::new(!self.cache.current().entries.is_empty()),
         }
     }

@@ -48,7 +48,7 @@ impl BrokerPermission {
     /// Checks that the broker may use this kind of reference.
     ///
     /// # Errors
-    /// `PermissionDenied` if it may not.
+    /// `PermissionDenied` if the broker is not allowed to use this kind of reference.
     pub fn check_reference(&self, reference: &WorkloadReference) -> Result<(), Status> {
         if self.references.contains(&reference.kind()) {
             return Ok(());

@@ -18,7 +18,7 @@ use super::index::EntryIndex;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CachedEntry {
     pub entry: Arc<RegistrationEntry>,
-    /// When this revision of it reached the agent.
+    /// When the agent received this revision of the entry.
     pub received_at: Timestamp,
     /// A locally assigned version number for the entry. Responses to requests made for an earlier version are dropped.
     pub arrival_number: u64,
@@ -45,7 +45,7 @@ impl CachedEntry {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NearMatch {
     pub entry: CachedEntry,
-    /// Its selectors that the caller does not have.
+    /// The entry's selectors that the caller lacks.
     pub missing: Vec<Selector>,
 }
 

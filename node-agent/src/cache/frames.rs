@@ -231,7 +231,7 @@ fn is_torn(offset: usize, rest: &[u8], after: &[u8]) -> bool {
             .min(DISK_BLOCK_LEN.saturating_sub(offset % DISK_BLOCK_LEN)),
     );
     let is_lost = |block: &[u8]| !block.is_empty() && block.iter().all(|byte| *byte == 0);
-    // The upper bytes of a length are zeros anyway.
+    // The high bytes of a length are zero even if nothing was lost.
     let first_lost = in_first_block.len() >= LENGTH_LEN && is_lost(in_first_block);
     let second_lost = others.chunks(DISK_BLOCK_LEN).next().is_some_and(is_lost);
     let length_lost = first_lost || in_first_block.len() < LENGTH_LEN && second_lost;

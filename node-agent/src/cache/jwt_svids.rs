@@ -23,7 +23,7 @@ use crate::issuer::{IssueError, IssuedToken, SvidIssuer};
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time between refresh attempts, during which the older token is served. It shrinks as expiry approaches.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
-/// Fetch timeout when there is no token.
+/// Fetch timeout when no token is cached.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(25);
 
 // The order of audiences matters, because the token preserves it (WLA-27).

@@ -32,9 +32,9 @@ pub const IN_USE_PERIOD_MIN: Duration = Duration::from_secs(3_600);
 /// Window over which SVIDs of a newly tainted authority are renewed, to avoid a thundering herd. It is short because
 /// the authority may be compromised. For a routine replacement, servers may specify a longer one.
 pub const TAINT_RENEWAL_WINDOW: Duration = Duration::from_secs(10);
-/// First wait after a failed attempt.
+/// Initial backoff after a failed attempt.
 pub const RETRY_WAIT_FIRST: Duration = Duration::from_millis(500);
-/// Longest wait between attempts.
+/// Maximum backoff between attempts.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Minimum number of further attempts that must fit into an SVID's remaining validity.
 const RETRIES_BEFORE_EXPIRY_MIN: u32 = 4;
@@ -48,7 +48,7 @@ pub struct FailedIssuance {
     pub is_renewal: bool,
     /// Time of the failure. If the current time is earlier than this, the clock was set back.
     pub failed_at: Timestamp,
-    /// No new attempt before this.
+    /// The earliest time for the next attempt.
     pub retry_at: Timestamp,
     /// Description of the failure, for `explain`.
     pub problem: String,
@@ -129,7 +129,7 @@ pub struct RotationPlan {
 enum Urgency {
     /// A workload is waiting.
     Requested,
-    /// By the expiry of the current SVID.
+    /// A renewal, ordered by the expiry of the current SVID.
     Renewal(Timestamp, RenewReason),
     Prefetch,
 }
@@ -145,7 +145,7 @@ pub struct RotationPlanner {
     just_used: BTreeSet<EntryId>,
     dirty: BTreeSet<EntryId>,
     selection: Selection,
-    /// When time alone changes the decision about an entry.
+    /// The time at which each entry must be re-evaluated even if nothing else changes.
     timers: EntryQueue<Timestamp>,
     due: EntryQueue<Urgency>,
 }

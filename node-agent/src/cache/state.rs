@@ -155,12 +155,12 @@ pub struct ServerUpdate {
     /// The authorities that the cluster trusts, included when our own bundle has changed. Servers running release 0.2
     /// do not send them.
     pub cluster_authorities: Option<Arc<ClusterAuthorities>>,
-    /// Trust domains whose bundle is gone.
+    /// Trust domains whose bundles were removed.
     pub removed_bundles: Vec<TrustDomain>,
     pub tainted_authorities: BTreeSet<String>,
     /// Renewal windows for the SVIDs of some tainted authorities.
     pub taint_spreads: BTreeMap<String, Duration>,
-    /// Set when they changed.
+    /// Set if the defaults have changed.
     pub defaults: Option<TrustDomainDefaults>,
     /// Set when the names of this node changed.
     pub node: Option<NodeAliases>,
@@ -171,7 +171,7 @@ pub struct ServerUpdate {
 /// The reason for rejecting an update.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// It is older than the agent's state.
+    /// The update is older than the agent's state.
     #[error("the update is at position {}/{}, before {}/{}", update_position.epoch, update_position.index, current_position.epoch, current_position.index)]
     Stale {
         update_position: ServerPosition,
@@ -194,7 +194,7 @@ pub struct AgentState {
     /// History fingerprint of the last update. A server only resumes from `position` if its own fingerprint matches.
     pub history_fingerprint: u64,
     pub last_update_at: Option<Timestamp>,
-    /// The entries it may serve.
+    /// The entries that the agent is authorized to serve.
     pub entries: CachedEntries,
     /// Whether some entries came from a server that does not report which ones are shared.
     pub has_unclassified_entries: bool,

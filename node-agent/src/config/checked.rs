@@ -48,7 +48,7 @@ impl fmt::Debug for AttestationEvidence {
     }
 }
 
-/// Where the key of the sealed cache is.
+/// The location of the sealed cache's key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CacheKeyLocation {
     /// No disk cache. SVIDs are issued again after a restart.
@@ -58,11 +58,11 @@ pub enum CacheKeyLocation {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Open streams of one user.
+    /// Maximum open streams per user.
     pub streams_per_uid: usize,
     /// Connections to the public socket.
     pub connections: usize,
-    /// Connections of one user.
+    /// Maximum connections per user.
     pub connections_per_uid: usize,
     /// X.509-SVIDs cached without an open stream.
     pub x509_svids: usize,
@@ -70,13 +70,13 @@ pub struct Limits {
     pub jwt_svids: usize,
     /// New JWT-SVIDs per second, per user.
     pub jwt_svids_per_second_per_uid: u32,
-    /// Open streams of one broker.
+    /// Maximum open streams per broker.
     pub streams_per_broker: usize,
     /// Requests per second, per broker.
     pub requests_per_second_per_broker: u32,
 }
 
-/// Longest name of a CSI driver.
+/// Maximum length of a CSI driver name.
 const DRIVER_NAME_MAX: usize = 63;
 /// Burst size for new tokens, expressed in seconds' worth of the sustained rate.
 const NEW_TOKENS_BURST: u32 = 100;
@@ -144,7 +144,7 @@ pub struct Config {
     pub probes_address: Option<Address>,
     /// Time window for staggering pushes that do not contain a new SVID.
     pub push_splay: Duration,
-    /// Time allowed for running requests at shutdown.
+    /// Grace period for in-flight requests at shutdown.
     pub drain_grace: Duration,
     /// Claims of foreign tokens that `ValidateJWTSVID` passes on.
     pub allowed_foreign_jwt_claims: Vec<String>,

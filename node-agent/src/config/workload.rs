@@ -27,9 +27,9 @@ const SYSTEM_BUS_SOCKET: &str = "/run/dbus/system_bus_socket";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RawWorkload {
-    /// Whether to find path and hash of executables.
+    /// Whether to discover the path and hash of executables.
     pub discover_path: Option<bool>,
-    /// Executables with more bytes are not hashed.
+    /// Executables larger than this many bytes are not hashed.
     pub hash_size_max: Option<u64>,
     /// Selectors of pods.
     #[serde(deserialize_with = "present")]
@@ -50,7 +50,7 @@ pub struct RawK8s {
     pub kubelet: Option<String>,
     /// PEM file of the CA that signed the kubelet's certificate.
     pub kubelet_ca: Option<PathBuf>,
-    /// Whether its certificate is checked.
+    /// Whether to verify the kubelet's certificate.
     pub verify_kubelet: Option<bool>,
     /// The token that the agent presents to the kubelet.
     pub token_path: Option<PathBuf>,
@@ -129,7 +129,7 @@ impl RawK8s {
         }?;
         let checks = match self.verify_kubelet {
             Some(false) => CertificateChecks::None,
-            // Its certificate is for the node's name and address.
+            // The kubelet's certificate covers the node's name and address, not the loopback address.
             _ if address.is_loopback() => CertificateChecks::IgnoreHostName,
             _ => CertificateChecks::All,
         };

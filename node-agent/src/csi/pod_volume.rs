@@ -4,7 +4,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-/// The directory of the pods, relative to the kubelet's.
+/// The pods directory, relative to the kubelet's root directory.
 pub const PODS_DIR: &str = "pods";
 /// The directory containing a pod's CSI volumes, relative to the pod directory.
 pub const CSI_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";

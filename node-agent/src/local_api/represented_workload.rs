@@ -35,7 +35,7 @@ pub enum ResolvedWorkload {
     Pod(PodReference),
 }
 
-/// A workload, and the broker's permission for it.
+/// A workload, and the broker's permission to represent it.
 #[derive(Clone, Debug)]
 pub(super) struct RepresentedWorkload {
     pub workload: ResolvedWorkload,

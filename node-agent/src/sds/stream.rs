@@ -33,7 +33,7 @@ use crate::{
 pub struct SdsStream {
     local_api: LocalApiState,
     fetcher: SecretFetcher,
-    /// Secrets that the servers keep, by name.
+    /// Secrets stored on the servers, keyed by name.
     held: BTreeMap<String, VersionedSecret>,
     /// When to next poll the servers for these secrets. `None` means immediately.
     next_check: Option<tokio::time::Instant>,
@@ -55,7 +55,7 @@ struct SentResponse {
 }
 
 impl SdsStream {
-    /// A stream on which nothing was asked yet.
+    /// Creates a stream that has not received any requests yet.
     pub fn new(
         fetcher: SecretFetcher,
         caller: AttestedCaller,
@@ -96,7 +96,7 @@ impl SdsStream {
         })
     }
 
-    /// Answers a single request.
+    /// Responds to a single request.
     pub async fn fetch(
         &mut self,
         requested_secrets: RequestedSecrets,

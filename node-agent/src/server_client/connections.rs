@@ -19,7 +19,7 @@ pub struct Connection {
 
 #[derive(Debug, Default)]
 pub(super) struct Connections {
-    /// With the time of the last use.
+    /// Open channels, each with the time it was last used.
     open: BTreeMap<Address, (Channel, Instant)>,
     /// Incremented whenever the agent's SVID changes, which invalidates all existing connections.
     generation: u64,

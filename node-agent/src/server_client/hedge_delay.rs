@@ -108,7 +108,7 @@ impl HedgeDelays {
         self.postponement.clone()
     }
 
-    /// Until when hedging is postponed, if it is.
+    /// Returns the time until which hedging is postponed, if any.
     pub(super) fn postponed_until(&self) -> Option<Instant> {
         let latest = self.postponement.deadlines().iter().max().copied();
         latest.filter(|deadline| *deadline > Instant::now())

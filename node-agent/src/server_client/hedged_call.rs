@@ -45,7 +45,7 @@ pub enum CallFailure {
 pub(super) enum ServerObservation {
     /// A hedged request was sent to this server because another server had not responded yet.
     HedgedRequestSent,
-    /// It responded after this long.
+    /// The server responded after this duration.
     Answered(Duration),
     Failed,
     /// A server that was tried later responded first.

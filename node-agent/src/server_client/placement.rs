@@ -158,7 +158,7 @@ impl ServerClient {
         match better.iter().find(|one| healthy.contains(one)) {
             Some(best) => self.request_move(best),
             None if failed.contains(current) => {}
-            // Calls may have failed over while the stream stayed.
+            // Calls may have failed over while the stream stayed on its server.
             None => self.prefer(current),
         }
         if !better.is_empty() {

@@ -59,7 +59,7 @@ pub fn locate_file(file: &OwnedFd) -> io::Result<FileLocation> {
 /// Returns true if the path is a mount point. Always false before Linux 5.8, which cannot report this.
 ///
 /// # Errors
-/// `NotFound`, or if the agent lacks permission.
+/// Fails with `NotFound`, or if the agent lacks permission.
 pub fn is_mount_root(path: &Path) -> io::Result<bool> {
     Ok(look(&openat(CWD, path, PATH_ONLY_FLAGS, Mode::empty())?)?.1)
 }

@@ -74,7 +74,7 @@ pub trait ProcessInfo: Send + Sync + std::fmt::Debug {
     /// Returns the IDs that represent unmapped users and groups.
     ///
     /// # Errors
-    /// If they cannot be read.
+    /// Fails if the overflow IDs cannot be read.
     fn overflow_ids(&self) -> io::Result<OverflowIds>;
     /// Returns a process's executable, whose path the process may control.
     ///

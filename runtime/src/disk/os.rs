@@ -396,7 +396,7 @@ pub(crate) fn create_directories(path: &Path, mode: u32) -> io::Result<()> {
                 std::fs::set_permissions(directory, Permissions::from_mode(mode))?;
                 sync_parent(directory)?;
             }
-            // It was created concurrently.
+            // The directory was created concurrently.
             Err(_) if directory.is_dir() => {}
             Err(error) => return Err(error),
         }

@@ -122,7 +122,7 @@ impl http_body::Body for MemoryAccountedBody {
         self.first.is_none() && self.body.as_ref().is_none_or(is_over)
     }
 
-    /// Gives no size, since the response may be aborted.
+    /// Returns no size hint, because the response may be aborted.
     fn size_hint(&self) -> SizeHint {
         SizeHint::default()
     }

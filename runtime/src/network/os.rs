@@ -17,7 +17,7 @@ use super::{
 use crate::platform::LISTEN_BACKLOG_MAX;
 use crate::task::Executor;
 
-/// The real machine's [`Network`].
+/// The operating system's [`Network`] implementation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsNetwork;
 

@@ -189,7 +189,7 @@ impl UnixListener {
     /// share a directory.
     async fn keep_reachable(&mut self) {
         if self.file.is_there() {
-            // It may have been unreachable for a while.
+            // The socket may have been temporarily unreachable.
             self.reachable
                 .send_if_modified(|reachable| !std::mem::replace(reachable, true));
             return;

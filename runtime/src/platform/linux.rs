@@ -1,4 +1,4 @@
-//! The Linux side of [`super`].
+//! The Linux implementation of [`super`].
 
 use std::fs::{File, OpenOptions};
 use std::io;

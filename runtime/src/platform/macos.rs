@@ -1,4 +1,4 @@
-//! The macOS side of [`super`]. `linux.rs` documents each item.
+//! The macOS implementation of [`super`]. Each item is documented in `linux.rs`.
 
 use std::fs::File;
 use std::io;

@@ -22,7 +22,7 @@ use crate::work_queue::{Priority, WorkQueue, WorkQueueLimits, WorkSlot, worker_t
 /// Grace period during which a TLS handshake cannot be evicted. It allows for two round trips to the other side of the
 /// world.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
-/// Interval between eviction checks after that.
+/// Interval between eviction checks after the grace period.
 const HANDSHAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of handshakes that each worker thread starts before it returns to serving established connections.

@@ -55,7 +55,7 @@ pub(crate) fn read_ca_bundle(disk: &dyn Disk, path: &Path) -> CaBundle {
 fn parse(content: &[u8]) -> CaBundle {
     let (mut roots, mut problem) = match pem::parse_certificates(content) {
         Ok(roots) => (roots, None),
-        // One damaged block must not cost all other roots.
+        // One corrupt block must not prevent the other roots from loading.
         Err(error) => {
             let text = String::from_utf8_lossy(content);
             let blocks = text.split_inclusive("-----END CERTIFICATE-----");

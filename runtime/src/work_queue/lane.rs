@@ -9,7 +9,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) cost: usize,
-    /// The part of the queue's capacity that it takes.
+    /// The share of the queue's capacity that this work uses.
     pub(super) size: usize,
     pub(super) start: oneshot::Sender<Instant>,
 }

@@ -59,7 +59,7 @@ impl JwtSource {
         Ok(Self(Arc::new(Inner { bundles, client })))
     }
 
-    /// Fetches a token of the default identity for `audience`.
+    /// Fetches a token for `audience`, using the default identity.
     ///
     /// # Errors
     /// If the call to the agent fails.

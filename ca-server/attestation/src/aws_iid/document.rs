@@ -19,7 +19,7 @@ use serde::Deserialize;
 use crate::AttestationError::{self, Malformed, Refused, VerifierUnavailable};
 
 const CERTIFICATES: &str = include_str!("certificates.pem");
-/// A payload has about 2,500 bytes.
+/// A typical payload is about 2,500 bytes.
 const PAYLOAD_MAX: usize = 32 * 1024;
 
 /// An agent's payload, not yet verified.
@@ -46,7 +46,7 @@ impl SignedDocument {
     /// Parses SPIRE's payload, including the extra field that the Mintmark agent adds.
     ///
     /// # Errors
-    /// If it is malformed.
+    /// Fails if the payload is malformed.
     pub fn parse(payload: &[u8]) -> Result<Self, AttestationError> {
         #[derive(Deserialize)]
         struct Payload {
@@ -105,7 +105,7 @@ impl SignedDocument {
 /// Reads one of the files in `certificates`.
 ///
 /// # Errors
-/// A description that names the file.
+/// Returns an error message that includes the file name.
 pub fn read_certificates(
     file: &Path,
     disk: &dyn Disk,

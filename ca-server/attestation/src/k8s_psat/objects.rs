@@ -94,7 +94,7 @@ pub struct PodSpec {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct PodStatus {
-    /// The address of its node.
+    /// The IP address of the pod's node.
     #[serde(rename = "hostIP")]
     pub host_ip: String,
 }

@@ -37,9 +37,9 @@ pub struct RawCluster {
     pub audiences: Option<Vec<String>>,
     /// The kubeconfig for the API server; defaults to the in-cluster configuration.
     pub kubeconfig: Option<PathBuf>,
-    /// Labels of nodes that become selectors.
+    /// Node labels to expose as selectors.
     pub node_labels: Vec<String>,
-    /// Labels of agents' pods that become selectors.
+    /// Agent pod labels to expose as selectors.
     pub pod_labels: Vec<String>,
     /// Whether agents are identified by their pod instead of their node.
     pub use_pod_uid: bool,
@@ -55,9 +55,9 @@ pub struct ClusterSettings {
     /// The accepted token audiences.
     pub audiences: Vec<String>,
     pub access: KubernetesAccess,
-    /// Labels of nodes that become selectors.
+    /// Node labels to expose as selectors.
     pub node_labels: BTreeSet<String>,
-    /// Labels of agents' pods that become selectors.
+    /// Agent pod labels to expose as selectors.
     pub pod_labels: BTreeSet<String>,
     /// Whether agents are identified by their pod instead of their node.
     pub use_pod_uid: bool,

@@ -1,4 +1,4 @@
-//! `[attestation.x509pop]`: the certificates with which nodes may attest.
+//! `[attestation.x509pop]`: the certificates accepted for node attestation.
 //!
 //! Exactly one source of trust is allowed. Otherwise, a node with an external certificate and a node with an SVID could
 //! obtain each other's agent IDs. The CA files are read on each attestation rather than in this module.
@@ -26,7 +26,7 @@ const DEFAULT_TEMPLATE: &str = "/x509pop/{{ .Fingerprint }}";
 pub struct RawX509Pop {
     /// The issuer of the nodes' certificates.
     pub mode: CertificateIssuerMode,
-    /// Files with the CA certificates.
+    /// Paths to the CA certificate files.
     pub ca_bundle_paths: Vec<PathBuf>,
     /// The template for agent IDs; defaults to the certificate's fingerprint.
     pub agent_path_template: Option<String>,

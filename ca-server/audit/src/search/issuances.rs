@@ -15,7 +15,7 @@ use super::{CandidateRun, FoundLeaf, READS_MAX, SearchError, SearchIndex, runs};
 
 /// Erased events retain their action and decision, so they are still counted.
 const ISSUE_ACTIONS: [&str; 3] = ["x509.issue", "jwt.issue", "wit.issue"];
-/// Up to this many issuances are read completely.
+/// Maximum number of issuances that are read in full rather than sampled.
 const EXACT_MAX: u64 = 8_192;
 /// Approximate size of the sample otherwise. It is smaller, because each event needs a read of its own.
 const SAMPLE_SIZE: u64 = 2_048;

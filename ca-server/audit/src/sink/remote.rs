@@ -176,7 +176,7 @@ impl RemoteSink {
         Ok(())
     }
 
-    /// Records that the receiver has accepted these.
+    /// Marks these records as accepted by the receiver.
     fn note(&mut self, records: &[SinkRecord]) {
         for record in records {
             self.progress.refused.remove(&record.index);

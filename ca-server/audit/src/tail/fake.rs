@@ -1,4 +1,4 @@
-//! A log in memory.
+//! An in-memory log.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// Leaves that a test appends.
+/// A fake log that tests append leaves to.
 #[derive(Debug)]
 pub(crate) struct FakeLog {
     leaves: Mutex<Vec<Bytes>>,
@@ -19,12 +19,12 @@ pub(crate) struct FakeLog {
     absent: Mutex<Option<u64>>,
     /// Number of leaves that are counted but not yet stored. Each read decrements it.
     unstored: Mutex<u64>,
-    /// Leaves that were read so far.
+    /// Number of leaves read so far.
     read: AtomicU64,
     pub(crate) origin: Mutex<Option<String>>,
 }
 
-/// The canonical bytes of some leaf.
+/// Returns the canonical bytes of an arbitrary leaf.
 pub(crate) fn leaf(index: u64) -> Bytes {
     let leaf = Leaf {
         version: 1,

@@ -1,4 +1,4 @@
-//! Errors of age files.
+//! Error types for age files.
 
 use std::io;
 

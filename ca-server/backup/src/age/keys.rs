@@ -91,7 +91,7 @@ impl fmt::Display for AgeRecipient {
     }
 }
 
-/// Starts a file for these recipients.
+/// Creates an encryptor for these recipients.
 pub(crate) fn encryptor(recipients: &[AgeRecipient]) -> Result<age::Encryptor, AgeError> {
     let recipients = recipients.iter().map(|recipient| &recipient.0 as _);
     age::Encryptor::with_recipients(recipients).map_err(|_| AgeError::CryptoFailure)

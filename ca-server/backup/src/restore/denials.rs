@@ -78,7 +78,7 @@ impl LostDenial {
         DenialKind::of_action(&self.action)
     }
 
-    /// Returns the denial as a report lists it.
+    /// Converts the denial to a report item.
     #[must_use]
     pub fn to_report(&self, remedy: Remedy) -> Self {
         Self {
@@ -277,7 +277,7 @@ impl DenialReplayStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplayOutcome {
     Applied,
-    /// The target is gone, or was denied already.
+    /// The target no longer exists or is already denied.
     NotNeeded,
     /// The command was rejected but the denial is still needed, so it must be reported.
     Refused,

@@ -1,4 +1,4 @@
-//! The error of starting a new epoch.
+//! An error starting a new epoch.
 
 use mintmark_consensus::store::StoreError;
 use mintmark_signer::KeyringError;

@@ -13,7 +13,7 @@ use super::denials::{DenialReplayStep, LostDenial, PendingDenials, Remedy, Repla
 use super::error::NewEpochError;
 use mintmark_state::{COMMAND_VERSION, FORMAT_NEWEST, State};
 
-/// A state on which lost denials were replayed.
+/// The state after replaying lost denials.
 #[derive(Debug)]
 pub struct Replay {
     pub state: State,
@@ -44,7 +44,7 @@ impl Replay {
     /// newest format, since no older build needs to read it.
     ///
     /// # Errors
-    /// If the format cannot be raised.
+    /// If the format cannot be upgraded.
     pub fn in_newest_format(
         state: State,
         denials: &[LostDenial],

@@ -299,7 +299,7 @@ async fn until(stop: CancellationToken, work: impl Future<Output = ()>) {
 async fn save_when_outgrown<S: ReplicatedState>(raft: Raft, machine: StateMachine<S>) {
     loop {
         machine.wait_until_snapshot_due().await;
-        // A stopped openraft is reported elsewhere.
+        // If openraft has stopped, that is reported elsewhere.
         let _ = raft.trigger().snapshot().await;
     }
 }

@@ -30,11 +30,11 @@ const UNAPPLIED_MAX: usize = 32;
 pub struct ProposalBatcher {
     /// Handle of the Raft library.
     pub raft: Raft,
-    /// Where answers are awaited.
+    /// Spawns the tasks that wait for results.
     pub tasks: Tasks,
     /// Time of commands.
     pub clocks: MemberClocks,
-    /// Commands that wait for the next batch.
+    /// Commands queued for the next batch.
     pub pending: mpsc::Receiver<PendingCommand>,
     /// The progress of the state machine.
     pub progress: watch::Receiver<ApplyProgress>,

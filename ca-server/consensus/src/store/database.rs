@@ -28,7 +28,7 @@ pub type NamedTable = TableDefinition<'static, &'static str, &'static [u8]>;
 /// which wastes up to half of the space.
 pub const PAGE_CONTENT_LEN: usize = 4064;
 
-/// Page cache of one file. A server has three.
+/// Page cache size per file. A server has three files.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// The commit protocol of a file.
@@ -53,7 +53,7 @@ pub enum PageVerification {
 
 /// Length of the magic number that `redb` writes last when it creates a file.
 const MAGIC_LEN: u64 = 9;
-/// Until then, `redb` writes only to the first page.
+/// `redb` writes only to the first page until it has written the magic number.
 const FIRST_PAGE: usize = 4096;
 /// Upper bound on the size of a file without records.
 const EMPTY_FILE_LEN_MAX: u64 = 16 * 1024 * 1024;

@@ -9,7 +9,7 @@ const VERSION: u8 = 1;
 /// Version byte and CRC32C.
 const HEADER_LEN: usize = 5;
 
-/// The way in which a record is damaged.
+/// The kind of record corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum RecordDamage {
     /// Shorter than its header.

@@ -148,7 +148,7 @@ fn setting<T: From<String>>(
 /// Returns a mount path or name without surrounding slashes, if it is safe in a URL.
 ///
 /// # Errors
-/// A message that names `setting`.
+/// The error message includes `setting`.
 pub fn checked_path(setting: &str, value: &str) -> Result<String, String> {
     let path = value.trim_matches('/');
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);

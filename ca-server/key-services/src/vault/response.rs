@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{ErrorKind, KeyServiceError};
 
-/// Parts of the messages of Vault and OpenBao.
+/// Substrings of Vault and OpenBao error messages.
 const MESSAGES: [(&str, ErrorKind); 17] = [
     ("invalid token", ErrorKind::WrongCredentials),
     ("missing client token", ErrorKind::WrongCredentials),

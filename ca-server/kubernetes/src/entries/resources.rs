@@ -162,7 +162,7 @@ impl From<Value> for ClusterSpiffeId {
 }
 
 impl ClusterSpiffeId {
-    /// Disables the resource if it is of another class.
+    /// Disables the resource if it belongs to another class.
     pub fn check_class(&mut self, settings: &EntrySettings) {
         match settings.check_class(&self.class_name) {
             Ok(()) => self.has_foreign_status = false,
@@ -254,7 +254,7 @@ impl PodEntryRule {
 }
 
 impl ClusterStaticEntry {
-    /// Disables the resource if it is of another class.
+    /// Disables the resource if it belongs to another class.
     pub fn check_class(&mut self, settings: &EntrySettings) {
         match settings.check_class(self.spec.as_ref().map_or("", |spec| &spec.class_name)) {
             Ok(()) => self.has_foreign_status = false,

@@ -38,7 +38,7 @@ pub struct RawConfigMap {
     pub kubeconfig: Option<PathBuf>,
 }
 
-/// A ConfigMap and the means of accessing its cluster.
+/// A ConfigMap and the access settings for its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigMapTarget {
     /// If `None`, the namespace of the server's pod.

@@ -100,7 +100,7 @@ impl<P: PreparedSvid> Committed<P> {
         self.accepted_at
     }
 
-    /// Creates one without a commit, for tests.
+    /// Creates an accepted intent without committing it, for tests.
     #[cfg(test)]
     pub(super) fn accepted(prepared: P, accepted_at: BootInstant) -> Self {
         Self {
@@ -130,7 +130,7 @@ pub enum CommitError {
     /// The server is shutting down.
     #[error("the server is shutting down")]
     ShuttingDown,
-    /// The result does not fit the command.
+    /// The number of results does not match the number of intents.
     #[error("the state machine returned {result_count} results for {intent_count} intents")]
     ResultCountMismatch {
         /// Intents in the command.
@@ -140,7 +140,7 @@ pub enum CommitError {
     },
 }
 
-/// Intents of one caller, which share a command.
+/// One caller's intents, which are committed in the same command.
 struct IntentGroup {
     actor: Option<Actor>,
     intents: Vec<Intent>,
@@ -334,7 +334,7 @@ struct BatchWorker {
 /// The commands that are being committed.
 #[derive(Default)]
 struct Pipeline {
-    /// Each ends with its key in `commands`.
+    /// Each future resolves to its key in `commands`.
     running: FuturesUnordered<BoxFuture<'static, u64>>,
     /// The proposal time and intent count of each in-flight command, oldest first.
     commands: BTreeMap<u64, (Instant, usize)>,

@@ -95,7 +95,7 @@ impl ProxiedPod {
     }
 }
 
-/// Kind of SVID, which decides its lifetime.
+/// The kind of SVID, which determines its TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SvidForm {
     X509,

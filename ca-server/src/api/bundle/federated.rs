@@ -42,7 +42,7 @@ pub(super) struct BundleChange {
     pub(super) output_mask: Option<types::BundleMask>,
 }
 
-/// Stores each bundle for which the change's condition holds.
+/// Stores each bundle that satisfies the change's precondition.
 pub(super) async fn put_bundles(
     guard: &RequestGuard,
     proposer: &Proposer,

@@ -80,7 +80,7 @@ pub async fn start_replacement(
 /// Pauses, resumes or aborts the running replacement.
 ///
 /// # Errors
-/// If there is none, or the command fails.
+/// Fails if no replacement is running or the command fails.
 pub async fn control_replacement(
     guard: &RequestGuard,
     proposer: Proposer,

@@ -51,7 +51,7 @@ pub(super) struct LocalStatus {
     pub(super) now: Timestamp,
     /// Reachable members, including this one.
     pub(super) reachable_members: BTreeSet<u64>,
-    /// Members whose state differs from its own.
+    /// Number of members whose state has diverged from this server's.
     pub(super) diverged_member_count: usize,
     /// The newest format that every server supports, if all servers have reported their version.
     pub(super) common_format_version: Option<u32>,

@@ -21,7 +21,7 @@ fn own_log(state: &State) -> String {
     verifier.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Returns true if the agent is in a different epoch that has the same number as ours.
+/// Returns true if the agent's epoch number equals ours, but belongs to a different history of the cluster.
 pub(super) fn has_conflicting_epoch(begin: &wire::agent_message::Begin, state: &State) -> bool {
     let from = begin.resume_from.as_ref();
     from.is_some_and(|from| from.epoch == state.epoch())

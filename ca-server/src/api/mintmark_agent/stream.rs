@@ -81,7 +81,7 @@ struct Session {
     told: AgentSyncState,
     told_stale: bool,
     large_update: Option<LargeUpdatePermit>,
-    /// Whether the agent was sent its ban or eviction.
+    /// Whether the agent has been notified of its ban or eviction.
     is_finished: bool,
 }
 
@@ -159,7 +159,7 @@ impl Session {
             let incoming = tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return Err(ApiError::ShuttingDown.into()),
-                // Checked before the agent's messages, which may never end.
+                // Checked first, because the agent may send messages indefinitely.
                 () = self.subscription.wait_for_change() => return Ok(true),
                 incoming = self.messages.next() => incoming.transpose()?,
             };

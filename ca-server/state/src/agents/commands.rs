@@ -39,7 +39,7 @@ impl ReplicatedCommand for AttestNode {
             ],
             permission: Needs::NoRole,
             review: Review::Exempt,
-            // A join token ends with the epoch.
+            // Join tokens are valid only within their epoch.
             after_restore: AfterRestore::Replayed(&[
                 Withdrawal::InstanceJoin,
                 Withdrawal::AgentKeyReplacement,

@@ -60,7 +60,7 @@ impl JoinTokens {
         tokens.map(|(_, token)| token)
     }
 
-    /// Tokens that nobody has used, the nearest end first.
+    /// Unused tokens, earliest expiry first.
     pub(crate) fn unused_by_expiry(&self) -> impl Iterator<Item = &JoinToken> {
         let tokens = self.by_expiry.iter();
         let tokens = tokens.filter_map(|(_, hash)| self.by_hash.get(hash));
@@ -110,7 +110,7 @@ impl JoinTokens {
         }
     }
 
-    /// Drops the unused tokens that these operators made.
+    /// Drops the unused tokens created by these operators.
     fn drop_unused_of(&mut self, makers: &BTreeSet<String>) {
         let is_theirs = |token: &JoinToken| {
             token.consumed_by_spki_sha256.is_empty() && makers.contains(&token.created_by)
@@ -121,7 +121,7 @@ impl JoinTokens {
         }
     }
 
-    /// Drops what expired at `now` or before.
+    /// Drops tokens that expired at or before `now`.
     pub(crate) fn prune(&mut self, now: Timestamp) {
         while let Some((at, hash)) = self.by_expiry.first().copied() {
             if at > now.unix_millis() {
@@ -379,7 +379,7 @@ fn alias_entry(agent: &SpiffeId, alias: &str, hash: &[u8; 32]) -> Entry {
     }
 }
 
-/// How a leaf names a token.
+/// Returns the audit leaf subject for a join token.
 #[must_use]
 pub fn join_token_leaf_subject(hash: &[u8]) -> String {
     format!("sha256:{}", hex::encode(hash))

@@ -19,7 +19,7 @@ pub const NAMESAKES_MAX: usize = 10;
 /// Another machine with the same name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeNameConflict {
-    /// The name that both have.
+    /// The conflicting name.
     pub name: SpiffeId,
     /// The other machine's agent.
     pub agent: SpiffeId,

@@ -298,7 +298,7 @@ impl State {
         Ok(policy)
     }
 
-    /// Checks that this cluster can follow a new policy.
+    /// Checks that this cluster supports a new policy.
     fn check_policy(&self, policy: Option<&WitnessPolicy>) -> Decision<()> {
         let Some(policy) = policy else {
             return Ok(());

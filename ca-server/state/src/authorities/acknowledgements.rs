@@ -212,7 +212,7 @@ impl State {
         self.refresh_bundle(context);
         self.finish_replacement_if_done(context.now);
         let mut leaf = self.authority_leaf(context, id, "authority.activate", before, reason);
-        // More than these never fit in a leaf.
+        // A leaf never has room for more than this many.
         leaf.missing = missing.iter().take(32).cloned().collect();
         self.append_leaf(context, leaf);
         context.emit(crate::core::event::Event::AuthorityChanged { id: id.clone() });

@@ -77,7 +77,7 @@ impl TrustDomainBundle {
     }
 }
 
-/// Returns the certificates of the X.509 authorities among them.
+/// Returns the certificates of the X.509 authorities in the given set.
 fn certificates<'a>(
     authorities: impl IntoIterator<Item = &'a Authority>,
 ) -> impl Iterator<Item = &'a [u8]> {

@@ -23,16 +23,16 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// Maximum number of servers in a cluster, including a handful of voters and any learners, which also sign.
 pub const SERVERS_MAX: usize = 256;
 
-/// Longest name or address.
+/// Maximum length of a name or address.
 const TEXT_MAX: usize = 256;
 
-/// Longest peer certificate or vault public key.
+/// Maximum length of a peer certificate or vault public key.
 pub(crate) const SERVER_KEY_LENGTH_MAX: usize = 32 * 1024;
 
 /// Length of a store's incarnation.
 const INCARNATION_LENGTH: usize = 16;
 
-/// Longest namespace and name of a pod.
+/// Maximum length of a pod's namespace and name.
 const POD_NAME_MAX: usize = 512;
 
 /// The method name recorded in audit events when a pod presents its token to join as a server.
@@ -41,7 +41,7 @@ const POD_METHOD: &str = "k8s_pod";
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Servers {
     pub(crate) by_id: BTreeMap<u64, Server>,
-    /// The next id that is assigned.
+    /// The next ID to assign.
     pub(crate) next_id: u64,
     /// When the last removed server left.
     pub(crate) last_departure_ms: i64,
@@ -56,13 +56,13 @@ impl Servers {
         id
     }
 
-    /// The server with this id, to be changed.
+    /// Returns the server with this ID for modification.
     fn known(&mut self, id: u64) -> Decision<&mut Server> {
         let missing = || CommandRefusal::no_server(id);
         self.by_id.get_mut(&id).ok_or_else(missing)
     }
 
-    /// Takes note of an id that was chosen elsewhere.
+    /// Reserves an ID that was assigned elsewhere.
     pub(crate) fn reserve_id(&mut self, id: u64) {
         self.next_id = self.next_id.max(id.saturating_add(1));
     }
@@ -258,7 +258,7 @@ impl State {
         if body.compromised {
             self.record_authority_compromise(context.now);
         }
-        // Its token would admit the same key again.
+        // Otherwise the server could rejoin with the same token and key.
         self.tokens
             .expire_consumed_by(&format!("server/{id}"), context.now);
         self.append_leaf(context, server_leaf(context, "server.remove", id));
@@ -321,7 +321,7 @@ impl State {
     }
 }
 
-/// Whether this can be a server's name or address.
+/// Returns true if the text is a valid server name or address.
 #[must_use]
 pub fn is_valid_name_or_address(text: &str) -> bool {
     text.len() <= TEXT_MAX && !text.contains(char::is_control)

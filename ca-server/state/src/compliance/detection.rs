@@ -31,7 +31,7 @@ pub const FINDINGS_MAX: usize = 100;
 /// The progress of the detection rules through the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DetectionProgress {
-    /// The first leaf that they have not processed.
+    /// The first leaf that the rules have not processed yet.
     pub(crate) next_leaf: u64,
     withheld: Vec<WithheldAccess>,
 }

@@ -45,11 +45,11 @@ pub(crate) struct Rules<'a> {
     pub(crate) min_format: u32,
     /// Who may send the command, in addition to the admin socket and operators with the `permission`.
     pub(crate) senders: Vec<Sender<'a>>,
-    /// The permission that lets an operator send the command.
+    /// The permission that an operator needs to send the command.
     pub(crate) permission: Needs,
     /// Whether approvals and the site policy can apply.
     pub(crate) review: Review<'a>,
-    /// What a restore does if it loses the command.
+    /// How a restore handles the loss of this command.
     pub(crate) after_restore: AfterRestore,
 }
 
@@ -111,7 +111,7 @@ pub(crate) enum Review<'a> {
     /// The command is exempt from both, because it revokes a single party's access, grants nothing, or is not sent by
     /// operators.
     Exempt,
-    /// They can, as the command's [`ReviewedCommand`] implementation specifies.
+    /// Approvals and the site policy can apply, as specified by the command's [`ReviewedCommand`] implementation.
     Required(&'a dyn ReviewedCommand),
 }
 

@@ -21,7 +21,7 @@ const INDEX_BITS: u32 = 40;
 /// A point in the history of the replicated state. Positions are ordered by epoch, then by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StatePosition {
-    /// Rises at each restore.
+    /// Increases with each restore.
     pub epoch: u64,
     /// The command's number in the log. Blank and membership entries are not numbered.
     pub index: u64,
@@ -41,16 +41,16 @@ impl StatePosition {
 pub enum Event {
     /// The cluster was initialised.
     Initialized,
-    /// An entry was made or changed.
+    /// An entry was created or updated.
     EntryChanged(EntryId),
     /// An entry was deleted or reassigned, which withdraws access. If its parent, identity or
     /// selectors changed, this event precedes `EntryChanged`.
     EntryRemoved {
         /// Id of the entry.
         id: EntryId,
-        /// Its parent until now.
+        /// The entry's previous parent.
         parent: SpiffeId,
-        /// Its identity until now.
+        /// The entry's previous SPIFFE ID.
         spiffe_id: SpiffeId,
         /// The entry's previous selectors. If the parent is the servers' ID, they identify the nodes that the alias
         /// covered.
@@ -60,11 +60,11 @@ pub enum Event {
     BundleChanged,
     /// An agent attested, attested again or resumed.
     AgentChanged(SpiffeId),
-    /// An agent was banned: a denial.
+    /// An agent was banned. This counts as a denial.
     AgentBanned(SpiffeId),
-    /// An agent was evicted: a denial.
+    /// An agent was evicted. This counts as a denial.
     AgentRemoved(SpiffeId),
-    /// An authority went to another state.
+    /// An authority changed state.
     AuthorityChanged {
         /// Id of the authority.
         id: String,
@@ -100,7 +100,7 @@ pub(crate) struct History<T> {
     items: VecDeque<(StatePosition, T)>,
     /// Number of the oldest item.
     first_number: u64,
-    /// Everything after this position is remembered.
+    /// The history is complete after this position.
     complete_after: StatePosition,
 }
 

@@ -14,7 +14,7 @@ use crate::core::format::{FORMAT_FIRST, FORMAT_GUARDS, FORMAT_PENDING_AGENTS, FO
 use crate::core::refusals::{CommandRefusal, Decision, not_initialized_refusal};
 
 impl State {
-    /// The format that the cluster keeps to.
+    /// Returns the cluster's current format version.
     #[must_use]
     pub fn format_version(&self) -> u32 {
         self.cluster

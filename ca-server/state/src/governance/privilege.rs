@@ -61,7 +61,7 @@ pub enum Privilege<'a> {
     Mark(&'a RegistrationEntry),
     /// The entry's workloads can read this secret.
     Secret(&'a WorkloadSecret),
-    /// Tokens in this person's name.
+    /// Tokens issued on this user's behalf.
     Delegation(&'a OperatorId),
 }
 
@@ -262,7 +262,7 @@ impl State {
         roles.chain(marks).collect()
     }
 
-    /// The privileges that come with taking one step.
+    /// The privileges gained by taking one step.
     fn privileges_by(&self, step: &Step<'_>) -> Vec<Privilege<'_>> {
         let shown = spiffe_id_selector(&step.to).into_iter().collect();
         let mut privileges = self.privileges_at(&step.to, &shown);
@@ -294,7 +294,7 @@ impl State {
             (Privilege::Mark(entry), Some(id))
         });
         let roles = self.grants.iter().map(|grant| {
-            // An SVID shows a single selector.
+            // An SVID presents only a single selector.
             let id = grant.holder_spiffe_ids().find(|_| grant.who.len() == 1);
             (Privilege::Role(grant), id.map(Attachment::Identity))
         });

@@ -38,7 +38,7 @@ pub struct DevServerSpec {
     pub name: String,
     /// gRPC address for agents and clients.
     pub api: String,
-    /// Address for other servers.
+    /// The address that other servers connect to.
     pub peer: String,
     /// Address for health probes and metrics.
     pub http: String,

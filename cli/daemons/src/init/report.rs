@@ -57,7 +57,7 @@ struct NamedAgent {
 struct RemoteCommand {
     #[serde(skip_serializing_if = "Option::is_none")]
     spiffe_id: Option<String>,
-    /// For `mintmark token delete`.
+    /// The ID to pass to `mintmark token delete`.
     token_id: String,
     /// The command with the token inline, for scripts.
     command: String,

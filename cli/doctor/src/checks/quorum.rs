@@ -25,7 +25,7 @@ fn quorum(status: &Status, path: &Path) -> Finding {
     };
     let silent_voters: Vec<&Member> = silent.iter().copied().filter(|one| one.voter).collect();
     let voters = status.members.iter().filter(|one| one.voter).count();
-    // How many can still fail.
+    // The number of additional voter failures that can be tolerated.
     let spare = (voters - silent_voters.len()).saturating_sub(voters / 2);
     if spare == 0 && !silent_voters.is_empty() {
         let names = names(&silent_voters);

@@ -58,6 +58,8 @@ impl AttestedAgent {
         let state = match (wire.banned, expires <= now) {
             (true, _) => "banned",
             (false, true) => "expired",
+            // SPIRE's agents poll, so they are disconnected most of the time.
+            (false, false) if sight.streams && !sight.connected => "offline",
             (false, false) => "active",
         };
         let selectors = wire.selectors.iter();
@@ -144,7 +146,7 @@ fn presence_warning(located: Result<&LocateAgentsResponse, &Failure>) -> Option<
     match located {
         Ok(response) if response.silent_servers.is_empty() => None,
         Ok(response) => Some(format!(
-            "no response from {}, so agents that are connected there appear as disconnected; see `mintmark cluster status`",
+            "no response from {}, so agents that are connected there appear as offline; see `mintmark cluster status`",
             response.silent_servers.join(", ")
         )),
         Err(failure) => Some(format!(
@@ -166,6 +168,23 @@ mod tests {
         assert!(presence_warning(Ok(&response)).unwrap().contains("ca2"));
         let failure = Failure::from_status("locate", &tonic::Status::internal("broken"));
         assert!(presence_warning(Err(&failure)).unwrap().contains("broken"));
+    }
+
+    #[test]
+    fn an_agent_is_offline_only_if_it_would_be_connected_while_running() {
+        let state = |streams, connected| {
+            let mut agent = AttestedAgent::new(types::Agent {
+                x509svid_expires_at: 500,
+                ..types::Agent::default()
+            });
+            (agent.sight.streams, agent.sight.connected) = (streams, connected);
+            let record = agent.describe(Timestamp::UNIX_EPOCH);
+            let mut columns = record.columns(false);
+            columns.find(|(title, _)| *title == "STATE").unwrap().1
+        };
+        assert_eq!(state(true, false), "offline");
+        assert_eq!(state(true, true), "active");
+        assert_eq!(state(false, false), "active");
     }
 
     #[test]

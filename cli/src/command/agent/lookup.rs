@@ -3,7 +3,9 @@
 //! A name resolves to the agent that currently uses it. Banned agents are considered only if no other agent matches.
 
 use mintmark_cli_common::agent_presence::strip_trust_domain;
-use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_unique_id};
+use mintmark_cli_common::short_ids::{
+    is_long, is_partial_id, matches_partial_id, resolve_unique_id,
+};
 use mintmark_cli_common::spiffe_id::spiffe_id_to_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
@@ -34,7 +36,13 @@ pub async fn find_agent(channel: &Channel, id_or_name: &str) -> Result<types::Sp
         return spiffe_id_to_wire(what, &resolve_unique_id(id_or_name, &found)?);
     }
     let agents = with_sights(agents, channel).await;
-    match &*with_name(&agents, id_or_name) {
+    let mut named = with_name(&agents, id_or_name);
+    // A whole UUID is too long to be a partial ID, and may also be a node name.
+    if named.is_empty() && is_long(id_or_name) {
+        let ids = agents.iter().map(|agent| &*agent.id);
+        named.extend(ids.filter(|id| id.ends_with(id_or_name)));
+    }
+    match &*named {
         [] => Err(unknown(id_or_name)),
         named => spiffe_id_to_wire(what, &resolve_unique_id(id_or_name, named)?),
     }

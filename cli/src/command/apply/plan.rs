@@ -88,7 +88,7 @@ pub enum Action {
     UpdateFederation(Box<types::FederationRelationship>),
     PutBundle(Box<types::Bundle>),
     CreateEntry(Box<EntryDocument>),
-    /// With the expected revision.
+    /// Updates an entry at the expected revision.
     UpdateEntry(Box<EntryDocument>, i64),
     PutGrant(Box<Grant>),
     /// The ID is empty for an entry that this run creates.
@@ -273,6 +273,6 @@ impl Names {
 
 /// Builds the error for changes that would remove the caller's or the last admin's access.
 pub fn lockout(reason: String) -> Failure {
-    let what = "the files would lock an operator out, so nothing was applied";
+    let what = "applying the files would lock out an operator, so nothing was changed";
     Failure::new("MM-3835", Exit::Conflict, what).with_reason(reason)
 }

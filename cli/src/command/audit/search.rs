@@ -32,7 +32,7 @@ const BATCH_MAX: usize = 1_000;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Filter by SPIFFE ID, matching its SVIDs, its entries and its actions.
+    /// Show only events for this SPIFFE ID's SVIDs and entries, and the actions that it performed.
     #[arg(long, value_name = "SPIFFE_ID")]
     spiffe_id: Option<String>,
     /// Filter by certificate serial number, in hexadecimal.
@@ -152,11 +152,11 @@ pub async fn run(client: Client, args: &ListArgs, context: &Context) -> Result<(
     let found = print_matches(client, query, limit, args, context).await?;
     if found > limit {
         print_note(&format!(
-            "more than {limit} events match: raise the limit to see them"
+            "more events match than the limit of {limit}: raise the limit to see them"
         ));
     }
     if found == 0 {
-        print_note("no leaf matches");
+        print_note("no audit event matches");
         let channel = context.args.connect_server(&context.host).await?;
         let ids = [&args.spiffe_id, &args.agent, &args.actor].map(Option::as_deref);
         warn_about_foreign_ids(channel, &ids).await;

@@ -1,6 +1,6 @@
-//! `mintmark federation create`.
+//! `mintmark federation create` and `update`.
 //!
-//! The command is idempotent. An existing bundle is replaced only if the endpoint cannot be authenticated with it.
+//! Both are idempotent. An existing bundle is replaced only if the endpoint cannot be authenticated with it.
 
 use std::path::PathBuf;
 
@@ -17,6 +17,7 @@ use mintmark_identity::partner_bundle::{is_trust_problem, parse_bundle};
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
 use mintmark_proto::convert::federation::relationship_to_spire;
+use mintmark_proto::mintmark::state::v1 as state;
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::trustdomain as wire;
@@ -78,7 +79,71 @@ pub struct AcceptArgs {
     bundle: Option<PathBuf>,
 }
 
+/// Arguments of `mintmark federation update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Trust domain name.
+    pub trust_domain: TrustDomain,
+    /// File with the output of the partner's `mintmark federation invite`, or - for standard input.
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["url", "profile", "endpoint_id", "bundle"],
+        required_unless_present_any = ["url", "profile", "endpoint_id", "bundle"]
+    )]
+    invitation: Option<PathBuf>,
+    /// URL of the partner's bundle endpoint.
+    #[arg(long, value_name = "URL")]
+    url: Option<EndpointUrl>,
+    /// Authentication profile of the bundle endpoint.
+    #[arg(long, value_enum)]
+    profile: Option<EndpointProfileArg>,
+    /// SPIFFE ID of the bundle endpoint, for https_spiffe.
+    #[arg(long, value_name = "SPIFFE_ID")]
+    endpoint_id: Option<String>,
+    /// Bundle file, containing PEM certificates or a SPIFFE bundle document.
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+}
+
+impl UpdateArgs {
+    /// Returns the equivalent arguments of `create`. If the flags change the endpoint, `old` supplies the rest of it.
+    pub fn merge(mut self, old: Option<&state::BundleEndpoint>) -> Result<AcceptArgs, Failure> {
+        use EndpointProfileArg::{HttpsSpiffe, HttpsWeb};
+
+        if self.url.is_some() || self.profile.is_some() || self.endpoint_id.is_some() {
+            if let Some(old) = old {
+                let old_id = Some(old.spiffe_id.clone()).filter(|id| !id.is_empty());
+                let old_profile = old_id.as_ref().map_or(HttpsWeb, |_| HttpsSpiffe);
+                if *self.profile.get_or_insert(old_profile) == HttpsSpiffe {
+                    self.endpoint_id = self.endpoint_id.or(old_id);
+                }
+                self.url = self.url.or_else(|| EndpointUrl::parse(&old.url).ok());
+            }
+            if self.url.is_none() || self.profile.is_none() {
+                let what = format!("{} has no bundle endpoint yet", self.trust_domain);
+                let failure = Failure::new("MM-3004", Exit::Usage, what);
+                return Err(failure.with_next_step("specify both --url and --profile"));
+            }
+        }
+        Ok(AcceptArgs {
+            trust_domain: self.trust_domain,
+            invitation: self.invitation,
+            url: self.url,
+            profile: self.profile,
+            endpoint_id: self.endpoint_id,
+            authorities: Vec::new(),
+            bundle: self.bundle,
+        })
+    }
+}
+
 impl AcceptArgs {
+    /// Returns true if the arguments specify a bundle and no endpoint.
+    pub fn is_bundle_only(&self) -> bool {
+        self.invitation.is_none() && self.url.is_none()
+    }
+
     /// Returns the endpoint and the bundle, from the invitation or from the other arguments.
     fn partner(
         &self,
@@ -117,7 +182,7 @@ impl AcceptArgs {
         };
         let profile = EndpointProfile::parse(name, self.endpoint_id.as_deref());
         let profile = profile.map_err(|error| {
-            let what = "cannot use the other trust domain's endpoint";
+            let what = "cannot use the federated trust domain's bundle endpoint";
             Failure::new("MM-3661", Exit::Usage, what).with_cause(&error)
         })?;
         Ok(Some(BundleEndpoint { url, profile }))
@@ -337,7 +402,6 @@ mod tests {
     use mintmark_identity::svid::x509::{CaSubject, Serial, self_signed_authority};
     use mintmark_identity::validity::Validity;
     use mintmark_proto::mintmark::federation::v1::Invitation;
-    use mintmark_proto::mintmark::state::v1 as state;
     use mintmark_runtime::host::Host;
 
     use super::*;
@@ -402,6 +466,44 @@ mod tests {
         let endpoint = args.endpoint().unwrap().unwrap();
         assert_eq!(endpoint.profile, EndpointProfile::HttpsWeb);
         assert_eq!(args.bundle(&mut Vec::new(), &context).unwrap(), None);
+    }
+
+    #[test]
+    fn an_update_keeps_the_unspecified_parts_of_the_endpoint() {
+        let endpoint = |url: &str, spiffe_id: &str| state::BundleEndpoint {
+            url: url.to_owned(),
+            spiffe_id: spiffe_id.to_owned(),
+        };
+        let update = |flags: &str, old: Option<&state::BundleEndpoint>| {
+            let start = ["mintmark", "federation", "update", "partner.test"];
+            let cli = Cli::try_parse_from(start.into_iter().chain(flags.split(' '))).unwrap();
+            let Command::Federation(FederationCommand::Update(args)) = cli.command else {
+                panic!("{flags}");
+            };
+            let new = args.merge(old).and_then(|args| args.endpoint());
+            let new = new.map_err(|failure| failure.code().to_owned())?;
+            Ok::<_, String>(new.as_ref().map(state::BundleEndpoint::from))
+        };
+        let (a, b) = ("https://a.test/", "https://b.test/");
+        let (first, second) = ("spiffe://partner.test/a", "spiffe://partner.test/b");
+        let (spiffe, web) = (endpoint(a, first), endpoint(a, ""));
+        for (flags, old, new) in [
+            (&*format!("--url {b}"), &spiffe, endpoint(b, first)),
+            (&format!("--url {b}"), &web, endpoint(b, "")),
+            (
+                &format!("--endpoint-id {second}"),
+                &spiffe,
+                endpoint(a, second),
+            ),
+            ("--profile https_web", &spiffe, web.clone()),
+        ] {
+            assert_eq!(update(flags, Some(old)), Ok(Some(new)), "{flags}");
+        }
+        assert_eq!(update("--bundle b.pem", Some(&spiffe)), Ok(None));
+        for flags in ["--profile https_spiffe", &format!("--endpoint-id {first}")] {
+            assert_eq!(update(flags, Some(&web)).unwrap_err(), "MM-3661");
+        }
+        assert_eq!(update(&format!("--url {b}"), None).unwrap_err(), "MM-3004");
     }
 
     #[test]

@@ -16,6 +16,11 @@ pub fn describe(domain: &wire::Domain) -> Record {
         _ if !domain.dropped_keys.is_empty() => "keys dropped",
         _ => "ok",
     };
+    let is_untested = domain.endpoint.is_some() && domain.fetched_at_ms == 0;
+    let state_text = match state {
+        "ok" if is_untested => "not fetched yet",
+        state => state,
+    };
     let url = domain.endpoint.as_ref().map(|endpoint| &endpoint.url);
     let endpoint_id = domain.endpoint.as_ref().map(|endpoint| &endpoint.spiffe_id);
     let profile = endpoint_id.map(|id| {
@@ -28,7 +33,7 @@ pub fn describe(domain: &wire::Domain) -> Record {
     let dropped_key = domain.dropped_keys.first().map_or("", String::as_str);
     let record = record! {
         "trust_domain": domain.trust_domain => column("TRUST DOMAIN"), label("trust domain");
-        "state": state => column("STATE"), label("state");
+        "state": state => column("STATE"), label("state"), text(state_text);
         "url": url => optional, label("url");
         "profile": profile => optional, wide("PROFILE"), label("profile");
         _: url => wide("URL");
@@ -84,6 +89,25 @@ pub fn key_warnings(domain: &wire::Domain, before: Option<&wire::Domain>) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_that_has_never_responded_is_not_shown_as_ok() {
+        let states = |has_endpoint: bool, fetched_at_ms| {
+            let record = describe(&wire::Domain {
+                endpoint: has_endpoint.then(Default::default),
+                has_bundle: true,
+                x509_authorities: 1,
+                fetched_at_ms,
+                ..wire::Domain::default()
+            });
+            assert_eq!(serde_json::to_value(&record).unwrap()["state"], "ok");
+            let mut columns = record.columns(false);
+            columns.find(|(title, _)| *title == "STATE").unwrap().1
+        };
+        assert_eq!(states(true, 0), "not fetched yet");
+        assert_eq!(states(true, 1), "ok");
+        assert_eq!(states(false, 0), "ok");
+    }
 
     #[test]
     fn a_bundle_that_is_empty_or_loses_a_kind_of_key_is_a_warning() {

@@ -28,7 +28,7 @@ pub struct CreateArgs {
         conflicts_with = "file"
     )]
     who: Vec<Selector>,
-    /// Role to grant: admin, security, tenant, developer or auditor.
+    /// Role to grant: admin, security, tenant, developer or auditor (read-only).
     #[arg(long, required_unless_present = "file", conflicts_with = "file")]
     role: Option<OperatorRole>,
     /// Scope of a tenant or developer role, as a SPIFFE ID path prefix such as /acme. Use / for the whole trust domain.

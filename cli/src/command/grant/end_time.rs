@@ -34,6 +34,19 @@ impl FromStr for EndTime {
     }
 }
 
+/// The new value of an expiry. Only the word `never` removes it, because 0 could be meant as "now".
+#[derive(Debug, Clone, Copy)]
+pub struct OptionalEndTime(pub Option<EndTime>);
+
+impl FromStr for OptionalEndTime {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let end = (text != "never").then(|| text.parse());
+        end.transpose().map(Self)
+    }
+}
+
 impl<'de> Deserialize<'de> for EndTime {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
@@ -60,6 +73,9 @@ mod tests {
         assert_eq!(end("2027-01-31T00:00:01Z"), Ok(1_801_353_601));
         for wrong in ["", "0", "3600", "soon", "8 hours ago"] {
             assert!(end(wrong).is_err(), "{wrong}");
+            assert!(wrong.parse::<OptionalEndTime>().is_err(), "{wrong}");
         }
+        assert!(end("never").is_err());
+        assert_eq!("never".parse::<OptionalEndTime>().unwrap().0, None);
     }
 }

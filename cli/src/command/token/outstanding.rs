@@ -1,8 +1,9 @@
-//! `mintmark token list`, `show` and `mintmark token delete`.
+//! `mintmark token list`, `show` and `delete`.
 //!
 //! A token's ID is its SHA-256 hash, as in the audit log. Tokens passed on the command line are hashed locally, so they
 //! are never sent to the server or echoed in messages.
 
+use mintmark_cli_common::agent_presence::strip_trust_domain;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::join_token::token_id;
 use mintmark_cli_common::output::{Record, print_error};
@@ -100,9 +101,12 @@ fn resolve(input: &str, known: &[wire::JoinTokenInfo]) -> Result<Vec<u8>, Failur
     let candidates: Vec<&str> = match ids.clone().any(|id| id == as_token) {
         true => vec![&as_token],
         false => {
-            let meant = ids.zip(known).filter(|(id, token)| {
-                is_meant(id) || !input.is_empty() && token.node_alias == input
-            });
+            let path = input.trim_start_matches('/');
+            let is_alias = |alias: &str| {
+                !alias.is_empty() && (alias == input || strip_trust_domain(alias) == path)
+            };
+            let tokens = ids.zip(known);
+            let meant = tokens.filter(|(id, token)| is_meant(id) || is_alias(&token.node_alias));
             meant.map(|(id, _)| id).collect()
         }
     };

@@ -56,7 +56,7 @@ pub const UNKNOWN: Algorithm = Algorithm {
     functions: &["unknown"],
 };
 
-/// The padding and hash with which a key signs.
+/// The padding and hash algorithm used for signing.
 #[derive(Debug, Clone, Copy)]
 pub enum Scheme<'a> {
     /// The scheme that Mintmark uses for its own keys of the same type.

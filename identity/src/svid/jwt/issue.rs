@@ -44,9 +44,9 @@ pub enum JwtIssueError {
     /// After rounding to whole seconds, the token would be expired when issued.
     #[error("token expiry {expires_at} is not after its issue time {issued_at}")]
     AlreadyExpired {
-        /// When it would be issued.
+        /// The requested issue time.
         issued_at: Timestamp,
-        /// When it would expire.
+        /// The requested expiry.
         expires_at: Timestamp,
     },
     /// The key ID is empty or too long.

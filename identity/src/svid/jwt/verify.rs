@@ -74,13 +74,13 @@ pub enum JwtSvidError {
     /// There is no bundle for the subject's trust domain.
     #[error("no bundle for trust domain {trust_domain}")]
     NoBundle {
-        /// The trust domain that the token names.
+        /// The trust domain of the token's subject.
         trust_domain: TrustDomain,
     },
     /// The bundle has no JWT key with this ID.
     #[error("trust domain {trust_domain} has no JWT key {kid:?}")]
     UnknownKey {
-        /// The trust domain that the token names.
+        /// The trust domain of the token's subject.
         trust_domain: TrustDomain,
         /// The token's key ID.
         kid: String,

@@ -108,7 +108,7 @@ struct Elements<'a>(&'a [u8]);
 impl<'a> Elements<'a> {
     /// Returns the tag and content of the next element.
     fn any(&mut self) -> Option<(u8, &'a [u8])> {
-        // Go does not support tags of several bytes.
+        // Go does not support multi-byte tags.
         let tag = *self.0.first().filter(|tag| **tag & 0x1f != 0x1f)?;
         let element = SliceReader::new(self.0).ok()?.tlv_bytes().ok()?;
         self.0 = self.0.get(element.len()..)?;

@@ -84,7 +84,7 @@ pub enum ProfileError {
     /// The validity period is empty, is not in whole seconds, or cannot be represented in X.509.
     #[error("validity period cannot be encoded in a certificate")]
     UnencodableValidity,
-    /// The validity is not within the authority's.
+    /// The validity period is not within the authority's validity period.
     #[error("validity period is outside the authority's validity period")]
     OutlivesAuthority,
     /// A DNS name is invalid.
@@ -99,7 +99,7 @@ pub enum ProfileError {
     /// The public key cannot be certified.
     #[error("public key is not allowed")]
     PublicKey(#[from] KeyNotAllowed),
-    /// The public key is the authority's own.
+    /// The public key is the same as the authority's key.
     #[error("public key is the authority's own key")]
     ReusesAuthorityKey,
     /// An intermediate under a hybrid authority has no alternative key, so nothing it signs would verify.

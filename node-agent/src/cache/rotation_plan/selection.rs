@@ -6,14 +6,14 @@ use mintmark_identity::{clock::Timestamp, entry::EntryId};
 
 use super::entry_queue::EntryQueue;
 
-/// An entry's claim to a place, strongest first.
+/// An entry's priority for a cache slot, highest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Rank {
     /// The entry has an open stream. These entries are selected even if the limit is exceeded.
     Streamed,
-    /// It counts as in use until this time.
+    /// The entry is considered in use until this time.
     RecentlyUsed(Reverse<Timestamp>),
-    /// It belongs to this node alone.
+    /// The entry is specific to this node.
     Prefetched {
         lacks_svid: bool,
         created_at: Timestamp,
@@ -44,7 +44,7 @@ impl Rank {
     }
 }
 
-/// The best `limit` claims, and the others.
+/// Partitions entries into the `limit` highest-ranked ones and the rest.
 #[derive(Debug)]
 pub(super) struct Selection {
     limit: usize,
@@ -61,7 +61,7 @@ impl Selection {
         }
     }
 
-    /// Sets or removes a claim. Takes effect with [`Self::rebalance`].
+    /// Sets or removes an entry's rank. Takes effect on the next [`Self::rebalance`].
     pub(super) fn set(&mut self, id: &EntryId, rank: Option<Rank>) {
         self.selected.set(id, None);
         self.waiting.set(id, rank);

@@ -8,7 +8,7 @@ use super::write_integer;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FieldEncoding {
     pub(crate) representation: Representation,
-    /// Whether an index is used where there is one.
+    /// Whether to use a table index when one is available.
     pub(crate) prefer_table_index: bool,
     pub(crate) huffman: bool,
     /// A table size update to emit before the field, if it is the first field in the block.
@@ -32,7 +32,7 @@ impl Encoder {
         Self(HeaderTable::new(table_size))
     }
 
-    /// A block of these fields.
+    /// Encodes these fields as a header block.
     pub(crate) fn encode<'a>(
         &mut self,
         fields: impl IntoIterator<Item = (&'a [u8], &'a [u8], FieldEncoding)>,
@@ -48,7 +48,7 @@ impl Encoder {
         block
     }
 
-    /// The index of the first field that is so.
+    /// Returns the index of the first field that matches the predicate.
     fn find(&self, is_wanted: impl Fn((&[u8], &[u8])) -> bool) -> Option<usize> {
         (1..)
             .map_while(|index| Some((index, self.0.get(index).ok()?)))
@@ -105,7 +105,7 @@ pub(crate) fn huffman_code_of_symbol(symbol: u16) -> (u64, usize) {
     (level.first_code + ((place as u64) << (32 - length)), length)
 }
 
-/// A string in Huffman code, with its padding.
+/// Huffman-encodes a string, including padding.
 pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
     let mut coded = Vec::new();
     let (mut bits, mut count) = (0_u64, 0);

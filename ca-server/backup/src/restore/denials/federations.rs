@@ -40,7 +40,7 @@ pub(super) fn changed_federation(denial: &LostDenial, state: &State) -> DenialRe
         return DenialReplayStep::NothingToReplay;
     };
     let mut kept = with_authorities_among(bundle, &new.authority_hashes);
-    // Otherwise the bundles in between would count as newer.
+    // Advance the sequence number, or the intervening bundles would be treated as newer.
     kept.sequence = kept.sequence.max(Some(new.sequence).filter(|n| *n != 0));
     if is_useless(old, &kept) {
         return DenialReplayStep::withdraw(Some(removal));

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::super::{PendingCommand, ProposeOutcome};
 use super::answer;
 
-/// Commands of one entry.
+/// Maximum number of commands per log entry.
 const BATCH_COMMANDS_MAX: usize = 256;
 /// Maximum entry size in bytes, which keeps replication fast. A single command may exceed it.
 const BATCH_BYTES_MAX: usize = 128 * 1024;

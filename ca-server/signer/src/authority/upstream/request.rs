@@ -110,7 +110,7 @@ fn ca_parameters(
     Ok(params)
 }
 
-/// Returns the name that `subject` has in a certificate.
+/// Converts `subject` to a certificate's distinguished name.
 fn distinguished_name(
     subject: &CaSubject,
     serial: Serial,

@@ -208,7 +208,7 @@ struct Failure {
 struct Watch<'a> {
     job: &'a RotationJob,
     job_failures: JobFailures,
-    /// The pins as last read successfully.
+    /// The pins from the last successful read.
     pinned: Option<Pinned>,
     history: UpstreamHistory,
     /// Whether the active authority has ever matched this configuration. If it no longer matches, another server has a

@@ -82,7 +82,7 @@ impl ReviewedCommand for CreateJoinToken {
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        // Requested through `AllowOnce`, which has the text.
+        // Approval is requested through `AllowOnce`, which provides the approver text.
         None
     }
 }

@@ -193,7 +193,7 @@ pub(crate) fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf
             && !one.before.is_empty()
             && !one.after.is_empty()
     });
-    // An event about a secret names it anyway.
+    // An event about a secret already includes the secret's name.
     let hides_relations = !first.action.starts_with("secret.");
     let is_scoped = first.entry.is_some() || first.grant.is_some() || first.issuance.is_some();
     let is_foreign = |value: &Value| {
@@ -288,7 +288,7 @@ impl ChangeAssembler {
         events
     }
 
-    /// Returns the last event, if its continuations never came.
+    /// Returns the last event if its continuations were never received.
     pub fn finish(&mut self) -> Option<Leaf> {
         self.incomplete.take().map(|(leaf, _)| leaf)
     }

@@ -65,7 +65,7 @@ impl ReviewedCommand for BeginEpoch {
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        // Requested through `AllowOnce`, which has the text.
+        // Approval is requested through `AllowOnce`, which provides the approver text.
         None
     }
 }
@@ -157,7 +157,7 @@ impl ReviewedCommand for NoteBackup {
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        // Requested through `AllowOnce`, which has the text.
+        // Approval is requested through `AllowOnce`, which provides the approver text.
         None
     }
 }

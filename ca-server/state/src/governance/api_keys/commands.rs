@@ -64,7 +64,7 @@ impl ReviewedCommand for CreateApiKey {
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        // Requested through `AllowOnce`, which has the text.
+        // Approval is requested through `AllowOnce`, which provides the approver text.
         None
     }
 }
@@ -115,7 +115,7 @@ impl ReviewedCommand for RotateApiKey {
     }
 
     fn approver_text(&self) -> Option<Vec<String>> {
-        // Requested through `AllowOnce`, which has the text.
+        // Approval is requested through `AllowOnce`, which provides the approver text.
         None
     }
 }

@@ -18,7 +18,7 @@ pub enum Target<'a> {
     Identity(&'a SpiffeId),
     /// One entry, which need not be stored yet.
     Entry(&'a RegistrationEntry),
-    /// A secret, through any entry that has it.
+    /// A secret, through any entry that has access to it.
     Secret(&'a WorkloadSecret),
 }
 

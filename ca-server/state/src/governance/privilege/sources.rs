@@ -36,7 +36,7 @@ impl State {
     /// from format 7 onwards.
     ///
     /// # Errors
-    /// The message for the user.
+    /// Returns a user-facing error message.
     pub fn check_limited_entry(
         &self,
         source: Source,
@@ -51,7 +51,7 @@ impl State {
     /// Checks that `source` may create or update a federation. `apply()` performs the same check from format 7 onwards.
     ///
     /// # Errors
-    /// The message for the user.
+    /// Returns a user-facing error message.
     pub fn check_limited_federation(&self, source: Source) -> Result<(), String> {
         self.check_relayed_federation(source).map_err(message)
     }
@@ -69,7 +69,7 @@ impl State {
             )
         };
         match (actor.source(), body) {
-            // A source that this build does not know.
+            // A source that this build does not recognize.
             (Source::Unspecified, _) => Err(refused()),
             (
                 _,

@@ -161,7 +161,7 @@ pub(super) fn candidate_intermediates<'a>(
         let Ok(parts) = CertificateParts::parse(der.as_ref()) else {
             continue;
         };
-        // Nor can a path pass through an anchor.
+        // A valid path cannot use an anchor as an intermediate.
         let mut known = anchors.iter().map(|anchor| anchor.certificate.parts.der);
         if known.any(|der| der == parts.der) || kept.iter().any(|other| other.der == parts.der) {
             continue;
