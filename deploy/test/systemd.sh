@@ -16,6 +16,8 @@ data_dir = "/var/lib/mintmark/data"
 listen.api = "127.0.0.1:8081"
 listen.peer = "127.0.0.1:8082"
 END
+# The server logs an invalid value at startup. Only root can read this file, and the server runs as another user.
+install -m 600 /dev/stdin "$folder/machine/etc/mintmark/server.env" <<<'HTTPS_PROXY=socks5://127.0.0.1:1'
 start_machine machine
 on() { podman exec machine "$@"; }
 
@@ -24,9 +26,11 @@ on man -w mintmark mintmark-entry-create
 on bash -c '. /usr/share/bash-completion/completions/mintmark && complete -p mintmark'
 on systemctl start --no-block mintmark-server
 answers on mintmark cluster status || { on journalctl -u mintmark-server; exit 1; }
+on journalctl --sync
+on journalctl -u mintmark-server | grep 'HTTPS_PROXY is not an http'
 # The server's keys belong to a user that exists only while it runs.
 [ "$(on stat -c %U /var/lib/mintmark/keys)" != root ]
 
 on dpkg -r mintmark
-! on systemctl is-active mintmark-server
+if on systemctl is-active mintmark-server; then exit 1; fi
 on test -d /var/lib/mintmark/data

@@ -239,6 +239,7 @@ class Chart(unittest.TestCase):
         self.assertRegex(servers, r"- name: HTTPS_PROXY\s+valueFrom:\s+secretKeyRef:")
         self.assertRegex(agents, r"- name: NO_PROXY\s+value: .corp.example.org")
         self.assertNotIn("HTTPS_PROXY", agents)
+        self.assertNotIn("NO_PROXY", servers)
 
     def test_a_server_has_more_roots_and_lines_if_asked(self):
         more = [*BASE, "--set", "servers.caConfigMap=roots", "--set-string", "servers.config=sign_in.callback_port = 8400"]

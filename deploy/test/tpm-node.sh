@@ -52,7 +52,10 @@ on sh -c 'cd /etc/systemd/system && mkdir -p mintmark-agent.service.d &&
   printf "[Service]\nSupplementaryGroups=tss\n" >mintmark-agent.service.d/tpm.conf &&
   echo "[workload.systemd]" >>/etc/mintmark/agent.toml'
 on systemctl daemon-reload
+# The agent logs an invalid value at startup, which shows that its unit reads this file.
+on sh -c 'umask 077 && echo HTTPS_PROXY=socks5://127.0.0.1:1 >/etc/mintmark/agent.env'
 on timeout 60 systemctl restart mintmark-agent
+answers logged 'HTTPS_PROXY is not an http'
 
 answers served 1 first
 served 1 any
