@@ -1,6 +1,8 @@
 //! A server and a small Kubernetes API, for tests.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, command};
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
 use mintmark_runtime::job_failures::JobFailures;
@@ -8,11 +10,14 @@ use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient};
 use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects, MemoryHost};
 use mintmark_signer::testing::{START_TIME, TestSigner};
 use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 
 use crate::Watcher;
 
 pub const POD_PATH: &str = "/api/v1/namespaces/shop/pods/web-1";
+pub const REQUEST_PATH: &str =
+    "/apis/certificates.k8s.io/v1/namespaces/shop/podcertificaterequests/r1";
 
 pub struct TestCluster {
     pub server: TestSigner,
@@ -107,4 +112,21 @@ pub fn pod() -> Value {
         },
         "status": {"phase": "Pending"},
     })
+}
+
+/// The request that a kubelet submits for [`pod`].
+pub fn certificate_request(key: &KeyPair) -> Value {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    let csr = params.serialize_request(key).unwrap();
+    json!({"spec": {
+        "signerName": "example.org/spiffe",
+        "podName": "web-1",
+        "podUID": "pod-uid",
+        "serviceAccountName": "web",
+        "nodeName": "node1",
+        "nodeUID": "node-uid",
+        "maxExpirationSeconds": 86_400,
+        "stubPKCS10Request": STANDARD.encode(csr.der()),
+    }})
 }

@@ -2,18 +2,22 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use mintmark_attestation::k8s_psat::ConnectedClusters as _;
+use mintmark_identity::pem;
 use mintmark_proto::mintmark::raft::v1::DeleteKubernetesCluster;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects};
 use mintmark_state::testing::connect_cluster;
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
 
 use super::*;
 use crate::settings::RawKubernetes;
-use crate::testing::{POD_PATH, TestCluster, pod};
+use crate::testing::{POD_PATH, REQUEST_PATH, TestCluster, certificate_request, pod};
 
 const IDS: &str = "/apis/spire.spiffe.io/v1alpha1/clusterspiffeids";
 const BUNDLE: &str = "/api/v1/namespaces/mintmark/configmaps/mintmark-bundle";
+const TRUST_BUNDLE: &str =
+    "/apis/certificates.k8s.io/v1/clustertrustbundles/example.org:spiffe:bundle";
 
 /// A server with the connected clusters `east` and `west`, but without their kubeconfigs.
 struct Fleet {
@@ -164,6 +168,64 @@ async fn an_unreachable_cluster_loses_only_the_entries_that_an_admin_takes_away(
     assert!(fleet.clusters.find("west").is_none());
     assert_eq!(fleet.clusters.names(), []);
     assert_eq!(fleet.east.failures.list(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pod_certificates_are_issued_only_for_the_identities_assigned_to_the_cluster() {
+    let fleet = Fleet::new().await;
+    let (east, west) = (&fleet.east, &fleet.west);
+    let assign_to_west = async |identities: &[&str]| {
+        let mut body = connect_cluster("west", identities);
+        if let Body::ConnectKubernetesCluster(connect) = &mut body {
+            connect.cluster.as_mut().unwrap().signer_name = "example.org/spiffe".to_owned();
+        }
+        assert_eq!(east.server.apply(body).await.detail, "");
+    };
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    let request_leaf = async |objects: &FakeKubernetesObjects| {
+        objects.delete(REQUEST_PATH);
+        objects.put(REQUEST_PATH, certificate_request(&key));
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        let request = objects.get(REQUEST_PATH).unwrap();
+        let chain = request
+            .pointer("/status/certificateChain")?
+            .as_str()
+            .unwrap();
+        let chain = pem::parse_certificates(chain.as_bytes()).unwrap();
+        Some(String::from_utf8_lossy(chain.first().unwrap()).into_owned())
+    };
+    for objects in [&east.objects, west] {
+        objects.put(
+            "/api/v1/nodes/node1",
+            json!({"metadata": {"uid": "node-uid"}}),
+        );
+    }
+    fleet.install_east();
+    fleet.install_west();
+    assign_to_west(&["/west"]).await;
+    let leaf = request_leaf(west).await.unwrap();
+    assert!(leaf.contains("spiffe://example.org/west/web"), "{leaf}");
+    let roots = east.server.consensus.read(|state| {
+        let bundle = state.trust_bundle().unwrap();
+        pem::encode_certificates(bundle.x509.iter().map(|one| &one.certificate))
+    });
+    assert_eq!(
+        west.get(TRUST_BUNDLE).unwrap().get("spec").unwrap(),
+        &json!({"signerName": "example.org/spiffe", "trustBundle": roots})
+    );
+    // East has no signer name.
+    assert_eq!(request_leaf(&east.objects).await, None);
+    assert_eq!(east.objects.get(TRUST_BUNDLE), None);
+
+    // An admin's entry matches the pod, so only the assignment withholds the identity.
+    west.delete(&format!("{IDS}/west"));
+    let agent = "/spire/agent/k8s_psat/west/node-uid";
+    east.create("db", agent, "/db", &["k8s:ns:shop"]).await;
+    assign_to_west(&["/west/other"]).await;
+    assert_eq!(request_leaf(west).await, None);
+    assign_to_west(&["/db"]).await;
+    let leaf = request_leaf(west).await.unwrap();
+    assert!(leaf.contains("spiffe://example.org/db"), "{leaf}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,17 +3,13 @@
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use mintmark_identity::pem;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, BanAgent, actor, command};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::testing::{POD_PATH, TestCluster, pod};
-
-const REQUEST_PATH: &str = "/apis/certificates.k8s.io/v1/namespaces/shop/podcertificaterequests/r1";
+use crate::testing::{POD_PATH, REQUEST_PATH, TestCluster, certificate_request, pod};
 
 /// A cluster whose signer runs.
 async fn cluster() -> TestCluster {
@@ -41,22 +37,6 @@ async fn cluster() -> TestCluster {
     cluster
 }
 
-fn request(key: &KeyPair) -> Value {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    let csr = params.serialize_request(key).unwrap();
-    json!({"spec": {
-        "signerName": "example.org/spiffe",
-        "podName": "web-1",
-        "podUID": "pod-uid",
-        "serviceAccountName": "web",
-        "nodeName": "node1",
-        "nodeUID": "node-uid",
-        "maxExpirationSeconds": 86_400,
-        "stubPKCS10Request": STANDARD.encode(csr.der()),
-    }})
-}
-
 async fn answer(cluster: &TestCluster) -> Value {
     let found = |request: &Value| request.get("status").cloned();
     let waiting = cluster.objects.wait_for(ALL, found);
@@ -75,7 +55,7 @@ async fn a_pod_gets_the_identity_that_its_entry_gives() {
     cluster.create("web", "/nodes", "/web", &selectors).await;
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    cluster.objects.put(REQUEST_PATH, request(&key));
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
 
     let status = answer(&cluster).await;
     assert_eq!(status["conditions"][0]["type"], "Issued", "{status}");
@@ -100,7 +80,7 @@ async fn a_pod_without_an_entry_is_told_and_gets_its_identity_later() {
     cluster.name_nodes().await;
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    cluster.objects.put(REQUEST_PATH, request(&key));
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
     let event = cluster
         .objects
         .wait_for("/api/v1/events", |event| Some(event.clone()))
@@ -132,7 +112,7 @@ async fn a_pod_whose_entry_comes_just_after_its_request_gets_no_warning() {
     cluster.name_nodes().await;
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    cluster.objects.put(REQUEST_PATH, request(&key));
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
     tokio::time::sleep(ENTRY_GRACE / 10).await;
     cluster
         .create("web", "/nodes", "/web", &["k8s:sa:web"])
@@ -168,7 +148,7 @@ async fn a_pod_is_told_that_the_agent_of_its_node_is_banned() {
 
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-    cluster.objects.put(REQUEST_PATH, request(&key));
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
     let event = cluster
         .objects
         .wait_for("/api/v1/events", |event| Some(event.clone()))
@@ -184,7 +164,7 @@ async fn only_what_can_never_pass_is_denied() {
     let cluster = cluster().await;
     cluster.objects.put(POD_PATH, pod());
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    cluster.objects.put(REQUEST_PATH, request(&key));
+    cluster.objects.put(REQUEST_PATH, certificate_request(&key));
     let status = answer(&cluster).await;
     assert_eq!(status["conditions"][0]["type"], "Denied");
     assert_eq!(status["conditions"][0]["reason"], "UnsupportedKeyType");
@@ -206,7 +186,7 @@ async fn a_request_that_does_not_fit_its_pod_gets_nothing() {
         ("serviceAccountName", "admin"),
         ("podName", "../../nodes/x"),
     ] {
-        let mut request = request(&key);
+        let mut request = certificate_request(&key);
         request["spec"][field] = json!(value);
         cluster.objects.put(REQUEST_PATH, request);
         tokio::time::sleep(Duration::from_secs(5)).await;
