@@ -1,8 +1,6 @@
 //! A server and a small Kubernetes API, for tests.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use mintmark_proto::mintmark::raft::v1::{CreateEntries, RaiseFormat, command};
 use mintmark_proto::mintmark::state::v1::{Entry, Selector};
 use mintmark_runtime::job_failures::JobFailures;
@@ -10,7 +8,6 @@ use mintmark_runtime::kubernetes::{KubernetesAccess, KubernetesClient};
 use mintmark_runtime::testing::{FakeKubernetesApi, FakeKubernetesObjects, MemoryHost};
 use mintmark_signer::testing::{START_TIME, TestSigner};
 use mintmark_state::{FORMAT_NEWEST, FORMAT_RELEASE_0_3};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 
 use crate::Watcher;
@@ -115,7 +112,12 @@ pub fn pod() -> Value {
 }
 
 /// The request that a kubelet submits for [`pod`].
-pub fn certificate_request(key: &KeyPair) -> Value {
+#[cfg(test)]
+pub fn certificate_request(key: &rcgen::KeyPair) -> Value {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use rcgen::{CertificateParams, DistinguishedName};
+
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let csr = params.serialize_request(key).unwrap();
