@@ -53,16 +53,20 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Self {
+        let cluster = Self::without_governance();
+        cluster.run(0, "governance enable --who oidc:group:admins");
+        cluster
+    }
+
+    fn without_governance() -> Self {
         let directory = TempDir::new().unwrap();
         let mut server = Running::start(&configuration(directory.path(), ""));
         let http = field(&server.until("server started"), "http");
         wait_until(&http, "/ready", |code, _| code == 200);
-        let cluster = Self {
+        Self {
             _server: server,
             directory,
-        };
-        cluster.run(0, "governance enable --who oidc:group:admins");
-        cluster
+        }
     }
 
     fn write(&self, name: &str, content: impl AsRef<[u8]>) {
@@ -160,6 +164,52 @@ fn entry(name: &str, more: &str) -> String {
         "- {{spiffe_id: \"spiffe://example.org/{name}\", parent_id: \"spiffe://example.org/node\", \
          selectors: [\"unix:uid:1\"]{more}}}\n"
     )
+}
+
+#[test]
+fn the_guide_works_as_written() {
+    let guide = include_str!("../../../docs/guides/configuration-as-code.md");
+    let (_, file) = guide.split_once("```yaml\n").unwrap();
+    let (file, _) = file.split_once("```").unwrap();
+    let cluster = Cluster::without_governance();
+    let directory = cluster.directory.path();
+    let binaries = std::path::Path::new(env!("CARGO_BIN_EXE_mintmark"))
+        .parent()
+        .unwrap();
+    let lines = guide.lines().filter_map(|line| line.strip_prefix("    "));
+    let mut commands =
+        lines.filter(|line| line.contains("mintmark ") || line.starts_with("mkdir "));
+    let mut run_next = |codes: &[i32]| {
+        for code in codes {
+            let line = commands.next().unwrap();
+            let output = Command::new("/bin/sh")
+                .args(["-ec", line])
+                .env_clear()
+                .env("PATH", format!("{}:/usr/bin:/bin", binaries.display()))
+                .env("HOME", directory)
+                .env("MINTMARK_SERVER_SOCKET", directory.join("admin.sock"))
+                .env("MINTMARK_AGENT_SOCKET", directory.join("agent.sock"))
+                .current_dir(directory)
+                .output()
+                .unwrap();
+            assert_eq!(output.status.code(), Some(*code), "{line}\n{output:?}");
+        }
+    };
+    run_next(&[0, 0, 0]);
+    cluster.write("config/cluster.yaml", file);
+    run_next(&[8, 0, 0]);
+    assert_eq!(cluster.count("grant list"), 2);
+
+    let grants = file.find("grants:").unwrap()..file.find("secrets:").unwrap();
+    let mut edited = file.to_owned();
+    edited.replace_range(grants, "");
+    cluster.write("config/cluster.yaml", edited);
+    run_next(&[0]);
+    assert_eq!(cluster.count("grant list"), 1);
+
+    // "Start from an existing cluster"
+    run_next(&[0, 0, 0]);
+    assert_eq!(commands.next(), None);
 }
 
 #[test]
