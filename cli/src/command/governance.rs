@@ -114,7 +114,13 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
     let asked = wire::EnableRequest {
         first: Some((&first).into()),
     };
-    let enabled = send_request("enable governance", client.enable(asked)).await?;
+    let enabled = send_request("enable governance", client.enable(asked)).await;
+    let enabled = enabled.map_err(|failure| match failure.reason().contains("MM-1206") {
+        true => failure.with_next_step(
+            "to add an admin, run `mintmark grant create --who SELECTOR --role admin`",
+        ),
+        false => failure,
+    })?;
     let granted = grant::describe(&parse_grant(enabled.first.as_ref())?, context.now());
     let next = record! { _: "grant roles to others with `mintmark grant create`" => label("next") };
     context.output.print_record(&granted.and(next))

@@ -56,7 +56,11 @@ pub fn describe_yaml_error(error: &serde_saphyr::Error) -> String {
         other => other.to_string(),
     };
     match error.location() {
-        Some(place) => format!("line {}: {what}", place.line()),
+        Some(place) => {
+            let (line, column) = (place.line(), place.column());
+            let position = format!(" at line {line}, column {column}");
+            format!("line {line}: {}", what.replace(&position, ""))
+        }
         None => what,
     }
 }
@@ -146,6 +150,14 @@ mod tests {
                 assert!(refused.contains(&told), "{refused}");
             }
         }
+    }
+
+    #[test]
+    fn the_position_of_an_error_is_reported_once() {
+        let error = serde_saphyr::from_str::<Vec<u8>>("- 1\n- x\n").unwrap_err();
+        let message = super::describe_yaml_error(&error);
+        assert!(message.starts_with("line 2: "), "{message}");
+        assert_eq!(message.matches("line").count(), 1, "{message}");
     }
 
     #[test]

@@ -120,7 +120,8 @@ impl GrantFileEntry {
 
     /// Validates the grant and assigns it a new ID.
     pub fn grant(self, now: Timestamp, entropy: &dyn Entropy) -> Result<Grant, String> {
-        let role: OperatorRole = self.role.parse().map_err(|e| format!("{e}"))?;
+        let role = self.role.parse::<OperatorRole>();
+        let role = role.map_err(|error| format!("{error}, not {:?}", self.role))?;
         let scope = match self.scope {
             Some(scope) => scope,
             None if role.can_be_scoped() => {
@@ -225,6 +226,7 @@ mod tests {
                 .unwrap_err()
                 .contains("requires a scope")
         );
+        assert!(one("role = \"tennant\"").unwrap_err().contains("tennant"));
         assert!(one("role = \"admin\"\nscope = \"/acme\"").is_err());
         assert!(one("role = \"tenant\"\nscope = \"/acme/\"").is_err());
         assert!(one("role = \"tenant\"\nscope = \"/acme\"\nunitl = \"8h\"").is_err());
