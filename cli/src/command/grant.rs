@@ -40,7 +40,7 @@ not include personal names.
 
 Selectors:
   oidc:group:NAME    a group reported by the identity provider at sign-in
-  oidc:sub:ID        one user; `operator show NAME` lists a user's selectors after their first sign-in
+  oidc:sub:HASH      one user; `operator show NAME` prints it after their first sign-in
   key:id:ID          an API key
   spiffe:id:ID       the SPIFFE ID of a workload or an operator
 
@@ -48,7 +48,7 @@ Examples:
   mintmark grant create --who oidc:group:acme-leads --role tenant --scope /acme --review-by 90d
   mintmark grant create --who spiffe:id:spiffe://example.org/ci --role developer --scope /lab
   mintmark grant create --who oidc:group:oncall --role security --expires-at 8h --reason OPS-512
-  mintmark grant create --who oidc:sub:248289761001 --role auditor
+  mintmark grant create --who oidc:sub:HASH --role auditor
   mintmark grant create --file grants.toml
 
 A file has one table for each grant:

@@ -45,8 +45,14 @@ async fn names_are_shown_and_accepted_and_resources_can_be_shown_and_updated() {
     durations_keep_their_days(&dev);
     show_prints_one_item_of_the_list(&dev);
     update_keeps_unspecified_fields(&dev);
+    an_update_tests_the_bundle_endpoint(&dev);
+    // Keys require governance.
+    refused(&dev, &["key", "delete", "nope"], 6, "MM-1343");
 
-    run(&dev, "governance enable --who oidc:group:admins");
+    run(&dev, "governance enable --who oidc:group:admnis");
+    let enable = words("governance enable --who oidc:group:admins");
+    refused(&dev, &enable, 6, "mintmark grant create");
+    run(&dev, "grant create --who oidc:group:admins --role admin");
     run(
         &dev,
         "grant create --who oidc:group:lab --role developer --scope /lab",
@@ -59,6 +65,8 @@ async fn names_are_shown_and_accepted_and_resources_can_be_shown_and_updated() {
     let grace = person(&dev, &provider, "grace", "admins");
     let lin = person(&dev, &provider, "lin", "lab");
     keys_are_known_by_their_labels(&dev);
+    unknown_names_keep_the_exit_codes_of_release_0_3(&dev);
+    a_context_keeps_its_identity_unless_given_a_valid_one(&dev, &lin);
     contexts_and_delegations_can_be_updated(&dev, &grace);
     operators_have_names(&dev, &grace, &lin);
 }
@@ -66,6 +74,8 @@ async fn names_are_shown_and_accepted_and_resources_can_be_shown_and_updated() {
 fn agents_and_parents_have_names(dev: &DevCluster) {
     let agent = run(dev, "agent list")[0]["id"].clone();
     let agent = agent.as_str().unwrap();
+    let uuid = agent.rsplit('/').next().unwrap();
+    assert_eq!(run(dev, &format!("agent show {uuid}"))["id"], agent);
     for (parent, id) in [
         ("agent:node/dev", agent),
         ("/node/dev", "spiffe://example.test/node/dev"),
@@ -110,6 +120,7 @@ fn show_prints_one_item_of_the_list(dev: &DevCluster) {
     let alias = "spiffe://example.test/node/new";
     let token = run(dev, &format!("token create --spiffe-id {alias}"));
     assert_eq!(run(dev, &format!("token show {alias}"))["id"], token["id"]);
+    assert_eq!(run(dev, "token show node/new")["id"], token["id"]);
     let shown = prints(
         dev,
         &format!("token show {alias}"),
@@ -136,13 +147,18 @@ fn show_prints_one_item_of_the_list(dev: &DevCluster) {
 fn update_keeps_unspecified_fields(dev: &DevCluster) {
     run(
         dev,
-        "issuer create ci --platform other --url https://ci.test --owner-claim project",
+        "issuer create ci --platform other --url https://ci.test --owner-claim project --claim branch",
     );
     run(dev, "issuer update ci --audience deployments");
     let issuer = run(dev, "issuer show ci");
     assert_eq!(issuer["audience"], "deployments");
     assert_eq!(issuer["url"], "https://ci.test");
     assert!(issuer["owner_selectors"].to_string().contains("project"));
+    assert_eq!(issuer["claims"], json!(["branch"]));
+    prints(dev, "issuer show ci", &["owner claims", "branch"]);
+    assert_eq!(run(dev, "issuer update ci --claim=")["claims"], Value::Null);
+    let issuer = run(dev, "issuer update ci --platform kubernetes");
+    assert_eq!(issuer["platform"], "kubernetes");
     refused(dev, &["issuer", "update", "github"], 3, "MM-3955");
 
     run(
@@ -153,6 +169,8 @@ fn update_keeps_unspecified_fields(dev: &DevCluster) {
     assert_eq!(cluster["identities"], json!(["/shop"]));
     assert_eq!(cluster["dns_suffixes"], json!(["east.test"]));
     assert_eq!(cluster["namespace"], "agents");
+    let cluster = run(dev, "kubernetes update east --dns-suffix=");
+    assert_eq!(cluster["dns_suffixes"], json!([]));
     refused(dev, &["kubernetes", "update", "west"], 3, "MM-3851");
 
     let bundle = dev.endpoints().bundle;
@@ -161,6 +179,68 @@ fn update_keeps_unspecified_fields(dev: &DevCluster) {
     refused(dev, &words(&update), 3, "partner.test");
     run(dev, &format!("federation create {partner}"));
     assert_eq!(run(dev, &update)["trust_domain"], "partner.test");
+}
+
+fn an_update_tests_the_bundle_endpoint(dev: &DevCluster) {
+    // The API does not present this ID, so every fetch fails.
+    let url = format!("https://{}/", dev.endpoints().servers[0].api);
+    let endpoint = format!("--url {url} --profile https_spiffe");
+    for flags in [
+        format!("{endpoint} --endpoint-id spiffe://partner.test/a"),
+        "--endpoint-id spiffe://partner.test/b".to_owned(),
+    ] {
+        let output = dev.run(&words(&format!("federation update partner.test {flags}")));
+        assert!(complaint(&output).contains("MM-1390"), "{output:?}");
+    }
+    let bundle = dev.endpoints().bundle;
+    let update = format!(
+        "federation update partner.test --bundle {}",
+        bundle.display()
+    );
+    let updated = run(dev, &update);
+    assert_eq!(updated["state"], "failing");
+    assert_eq!(updated["url"], url);
+    assert_eq!(updated["endpoint_id"], "spiffe://partner.test/b");
+    run(dev, "federation delete partner.test");
+}
+
+fn unknown_names_keep_the_exit_codes_of_release_0_3(dev: &DevCluster) {
+    let absent = "0".repeat(32);
+    for (command, for_a_name) in [
+        ("key revoke", 2),
+        ("key rotate --ttl 1d", 2),
+        ("operator suspend", 2),
+        ("operator resume", 2),
+        ("grant show", 2),
+        ("grant delete", 2),
+        ("authenticator withdraw", 3),
+    ] {
+        for (input, exit) in [("nope", for_a_name), ("0000abcd", for_a_name), (&absent, 3)] {
+            refused(dev, &words(&format!("{command} {input}")), exit, "MM-");
+        }
+    }
+    refused(dev, &["operator", "erase-name", "nope"], 2, "MM-3004");
+    refused(dev, &["agent", "ban", "nope"], 2, "MM-3203");
+    refused(dev, &["key", "delete", "nope"], 2, "mintmark key list");
+}
+
+fn a_context_keeps_its_identity_unless_given_a_valid_one(dev: &DevCluster, user: &RemoteUser) {
+    let show = || user.json(&words("context show prod"));
+    let before = show();
+    let directory = user.home().join("tls");
+    let directory = directory.to_str().unwrap();
+    let update = ["context", "update", "prod", "--identity", directory];
+    user.run_refused(&update, 2, &["MM-3622"]);
+    let mut inherited = user.command(&words("context update prod"));
+    inherited.env("MINTMARK_IDENTITY", directory);
+    inherited.env("MINTMARK_SERVER", &dev.endpoints().servers[0].api);
+    shows(inherited.output().unwrap(), &[]);
+    assert_eq!(show(), before);
+
+    let mint = "x509 mint --spiffe-id spiffe://example.test/ops";
+    run(dev, &format!("{mint} --write {directory}"));
+    assert_eq!(user.json(&update)["identity"], directory);
+    assert_eq!(user.json(&words("context update prod --identity=")), before);
 }
 
 fn keys_are_known_by_their_labels(dev: &DevCluster) {
@@ -174,6 +254,11 @@ fn keys_are_known_by_their_labels(dev: &DevCluster) {
     let mut updated = run(dev, &format!("grant update {id} --expires-at 8h"));
     assert!(updated.as_object_mut().unwrap().remove("until").is_some());
     assert_eq!(updated, grant);
+    let end = id.get(24..).unwrap();
+    let permanent = run(dev, &format!("grant update {end} --expires-at never"));
+    assert_eq!(permanent, grant);
+    assert_eq!(run(dev, &format!("grant show {end}")), grant);
+    assert_eq!(run(dev, &format!("grant delete {end}"))["deleted"][0], id);
 
     let twin = run(dev, "key create deployments --ttl 30d");
     refused(dev, &["key", "delete", "deployments"], 2, "MM-3210");
@@ -240,6 +325,6 @@ fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) 
 
     assert!(!prints(dev, "audit list --denied", &[]).contains("ListNames"));
     assert_eq!(run(dev, "operator suspend lin")["state"], "suspended");
-    refused(dev, &["operator", "suspend", "linn"], 3, "MM-3955");
+    refused(dev, &["operator", "suspend", "linn"], 2, "MM-3004");
     refused(dev, &["authenticator", "show", "laptop"], 3, "MM-3955");
 }
