@@ -23,6 +23,8 @@ use chaos_tests::real_processes::wait;
 mod credentials;
 #[path = "envoy/istio.rs"]
 mod istio;
+#[path = "envoy/pilot_agent.rs"]
+mod pilot_agent;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

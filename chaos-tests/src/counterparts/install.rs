@@ -10,6 +10,8 @@ use crate::real_processes::release::third_release_binary;
 use crate::real_processes::spire::spire_binary;
 
 const VAULT_VERSION: &str = "2.0.1";
+/// A commit of August 2026. Istio's release tags are not Go module versions.
+const ISTIO_VERSION: &str = "v0.0.0-20260827124520-eed52ebb66ad";
 
 /// A program that must be downloaded or built while the network is still reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +20,8 @@ pub enum Counterpart {
     OpenBao,
     Moto,
     SpireAgent,
+    /// The process that starts Envoy in an Istio sidecar.
+    PilotAgent,
     Swtpm,
     SoftHsm,
     /// Our own `mintmark-pkcs11`, which is built beside `mintmark`.
@@ -40,6 +44,7 @@ impl Counterpart {
                 PythonEnvironment::create("moto", &["moto[server]==5.2.7"]).program("moto_server")
             }
             Self::SpireAgent => spire_binary("spire-agent"),
+            Self::PilotAgent => pilot_agent(),
             Self::Swtpm => from_debian("swtpm", "swtpm swtpm-tools tpm2-tools"),
             Self::SoftHsm => from_debian("softhsm2-util", "softhsm2 opensc"),
             Self::Pkcs11Helper => pkcs11_binary().clone(),
@@ -76,6 +81,27 @@ fn vault() -> PathBuf {
         install.arg("-p").arg(&prefix);
         let status = install.arg(format!("vault={VAULT_VERSION}")).status();
         let status = status.expect("micromamba is missing: it installs Vault for this test");
+        assert!(status.success(), "{install:?} ended with {status}");
+    }
+    program
+}
+
+/// Neither Debian nor conda-forge has Istio, so it is built from source, without optimisation to save time.
+fn pilot_agent() -> PathBuf {
+    let directory = target_directory().join(format!("istio-{ISTIO_VERSION}"));
+    let program = directory.join("pilot-agent");
+    if !program.exists() {
+        let mut install = Command::new("go");
+        install
+            .args(["install", "-tags=agent,disable_pgv,vtprotobuf"])
+            .args(["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"])
+            .arg(format!(
+                "istio.io/istio/pilot/cmd/pilot-agent@{ISTIO_VERSION}"
+            ))
+            .env("CGO_ENABLED", "0")
+            .env("GOBIN", &directory);
+        let status = install.status();
+        let status = status.expect("go is missing: it builds pilot-agent for this test");
         assert!(status.success(), "{install:?} ended with {status}");
     }
     program
