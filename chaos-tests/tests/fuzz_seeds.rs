@@ -1,4 +1,4 @@
-//! The properties of the fuzz targets for clouds, TPMs, key services and upstreams, over their seeds and damaged seeds.
+//! The properties of the fuzz targets for clouds, TPMs, key services, upstreams and proxies, over seeds and damaged seeds.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,10 +9,16 @@
 
 #[path = "../../fuzz/src/aws.rs"]
 mod aws;
+#[path = "../../fuzz/src/cloud_clients.rs"]
+mod cloud_clients;
 #[path = "../../fuzz/src/clouds.rs"]
 mod clouds;
 #[path = "../../fuzz/src/key_services.rs"]
 mod key_services;
+#[path = "../../fuzz/src/proxy.rs"]
+mod proxy;
+#[path = "../../fuzz/src/scripted.rs"]
+mod scripted;
 #[path = "../../fuzz/src/seeds.rs"]
 mod seeds;
 #[path = "../../fuzz/src/tpm.rs"]
@@ -31,6 +37,16 @@ fn replay(target: &str, property: fn(&[u8])) {
     }
     let config = ProptestConfig::with_cases(sample_or_exhaustive(1_000, 20_000));
     proptest!(config, |(bytes in seeds::damaged(target))| property(&bytes));
+}
+
+/// Replays a target that makes requests, which is slower. Counting the accepted seeds shows that the requests succeed.
+fn replay_requests(target: &str, property: fn(&[u8]) -> bool, accepted: usize) {
+    let seeds = seeds::seeds(target);
+    assert_eq!(seeds.iter().filter(|seed| property(seed)).count(), accepted);
+    let config = ProptestConfig::with_cases(sample_or_exhaustive(200, 20_000));
+    proptest!(config, |(bytes in seeds::damaged(target))| {
+        property(&bytes);
+    });
 }
 
 #[test]
@@ -66,4 +82,31 @@ fn upstream_chains_keep_their_property() {
 #[test]
 fn vault_files_keep_their_property() {
     replay("vault_file", vault_file::vault_file);
+}
+
+#[test]
+fn cloud_key_responses_keep_their_property() {
+    replay_requests("cloud_key_responses", cloud_clients::cloud_key_responses, 5);
+}
+
+#[test]
+fn cloud_credentials_keep_their_property() {
+    replay_requests("cloud_credentials", cloud_clients::cloud_credentials, 4);
+}
+
+#[test]
+fn proxy_settings_keep_their_property() {
+    replay("proxy_settings", proxy::proxy_settings);
+}
+
+#[test]
+fn proxy_responses_keep_their_property() {
+    replay_requests("proxy_response", proxy::proxy_response, 2);
+    for (length, is_accepted) in [
+        (proxy::RESPONSE_HEAD_MAX, true),
+        (proxy::RESPONSE_HEAD_MAX + 1, false),
+    ] {
+        let head = format!("{:1$}\r\n\r\n", "HTTP/1.1 200 OK", length - 4);
+        assert_eq!(proxy::proxy_response(head.as_bytes()), is_accepted);
+    }
 }

@@ -6,7 +6,7 @@
 //!
 //! `resources` parses the custom resources, `view` derives the desired entries, and `statuses` reports the results.
 
-mod go_duration;
+pub mod go_duration;
 mod label_selector;
 mod object_map;
 mod resources;

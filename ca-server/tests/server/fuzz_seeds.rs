@@ -7,6 +7,10 @@
     reason = "tests"
 )]
 
+#[path = "../../../fuzz/src/duration.rs"]
+mod duration;
+#[path = "../../../fuzz/src/istio.rs"]
+mod istio;
 #[path = "../../../fuzz/src/node.rs"]
 mod node;
 #[path = "../../../fuzz/src/raft.rs"]
@@ -52,6 +56,16 @@ proptest! {
     fn damaged_templates_keep_their_property(bytes in damaged("go_template")) {
         template::go_template(&bytes);
     }
+
+    #[test]
+    fn damaged_durations_keep_their_property(bytes in damaged("go_duration")) {
+        duration::go_duration(&bytes);
+    }
+
+    #[test]
+    fn damaged_istio_requests_keep_their_property(bytes in damaged("istio_request")) {
+        istio::istio_request(&bytes);
+    }
 }
 
 /// A property that must hold for every input.
@@ -59,13 +73,15 @@ type Property = fn(&[u8]);
 
 #[test]
 fn every_seed_keeps_its_property() {
-    let targets: [(&str, Property); 6] = [
+    let targets: [(&str, Property); 8] = [
         ("raft_command", properties::raft_command),
         ("state_snapshot", properties::state_snapshot),
         ("peer_message", properties::peer_message),
         ("node_evidence", node::node_evidence),
         ("node_certificate", node::node_certificate),
         ("go_template", template::go_template),
+        ("go_duration", duration::go_duration),
+        ("istio_request", istio::istio_request),
     ];
     for (target, property) in targets {
         for seed in seeds(target) {

@@ -1,0 +1,12 @@
+//! Feeds arbitrary bytes to the clients of the cloud key services; the property is in `src/cloud_clients.rs`.
+#![no_main]
+
+#[path = "../src/cloud_clients.rs"]
+#[allow(dead_code, reason = "the other target's property is in the same file")]
+mod cloud_clients;
+#[path = "../src/scripted.rs"]
+mod scripted;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    cloud_clients::cloud_key_responses(data);
+});

@@ -1,0 +1,10 @@
+//! Feeds arbitrary bytes to the parsers of proxy URLs and host lists; the property is in `src/proxy.rs`.
+#![no_main]
+
+#[path = "../src/proxy.rs"]
+#[allow(dead_code, reason = "the other target's property is in the same file")]
+mod proxy;
+#[path = "../src/scripted.rs"]
+mod scripted;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| proxy::proxy_settings(data));
