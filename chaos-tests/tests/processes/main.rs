@@ -24,6 +24,7 @@ mod metrics;
 mod non_voters;
 mod operators;
 mod partial_results;
+mod proxy;
 mod restart;
 mod secrets_at_rest;
 mod setup;
