@@ -4,11 +4,27 @@ use std::process::Command;
 
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::DevCluster;
+use chaos_tests::real_processes::remote_user::{RemoteUser, invitation_arguments};
 use chaos_tests::real_processes::{binary, wait};
 use serde_json::{Value, json};
 
 use super::settings::{answer, mintmark};
-use crate::operators::PATIENCE;
+use crate::operators::{PATIENCE, code, complaint};
+
+/// Prepares a user who can list every agent but cannot delete one. Returns the path of their API key.
+fn invite_developer(dev: &DevCluster, user: &RemoteUser) -> String {
+    dev.json(&["governance", "enable", "--who", "oidc:group:admins"]);
+    let line = invitation_arguments(dev, "prod");
+    user.json(&line.iter().map(String::as_str).collect::<Vec<_>>());
+    let file = user.home().join("lab.key").display().to_string();
+    let key = dev.json(&["key", "create", "lab", "--ttl", "1d", "--write", &file]);
+    let who = key["selector"].as_str().unwrap();
+    let grant = ["grant", "create", "--who", who, "--role"];
+    dev.json(&[&grant[..], &["auditor"]].concat());
+    // A dry run does not check the permissions of a user whose roles are all read-only.
+    dev.json(&[&grant[..], &["developer", "--scope", "/lab"]].concat());
+    file
+}
 
 #[test]
 fn agents_whose_svids_expired_are_removed_once_and_the_others_stay() {
@@ -18,6 +34,8 @@ fn agents_whose_svids_expired_are_removed_once_and_the_others_stay() {
     let agent = dev.json(&["agent", "list"])[0]["id"].clone();
     let gone = dev.json(&["agent", "prune", "--expired-for", "1h"]);
     assert_eq!(gone, json!([]), "it is here");
+    let developer = RemoteUser::create();
+    let key = invite_developer(&dev, &developer);
     assert!(dev.stop().success());
 
     let _server = Daemon::start(directory, "server-1");
@@ -28,6 +46,16 @@ fn agents_whose_svids_expired_are_removed_once_and_the_others_stay() {
         (found != json!([])).then_some(found)
     });
     assert_eq!(found[0]["id"], agent);
+
+    developer.json(&["login", "--api-key-file", &key]);
+    let dry_run = developer.run(&[&prune[..], &["--dry-run"]].concat());
+    let real_run = developer.run(&prune);
+    let refusal = complaint(&real_run);
+    assert!(refusal.contains("remove an agent"), "{refusal}");
+    assert_eq!(complaint(&dry_run), refusal);
+    assert_eq!((code(&dry_run), code(&real_run)), (4, 4));
+    assert!(dry_run.stdout.is_empty(), "{dry_run:?}");
+
     assert_eq!(answer(directory, &["agent", "list"])[0]["id"], agent);
     assert_eq!(answer(directory, &prune)[0]["id"], agent);
     assert_eq!(answer(directory, &prune), json!([]), "it is gone");
