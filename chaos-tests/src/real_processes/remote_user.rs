@@ -34,12 +34,13 @@ impl RemoteUser {
         for name in ["DIR", "SERVER", "CONTEXT", "IDENTITY", "SERVER_SOCKET"] {
             command.env_remove(format!("MINTMARK_{name}"));
         }
-        // This socket has no listener.
+        // Nothing listens here, so commands never reach an agent that is installed on this machine.
         let socket = format!("unix://{}", self.home().join("none.sock").display());
         command
             .args(arguments)
             .env("XDG_CONFIG_HOME", self.home())
             .env("SPIFFE_ENDPOINT_SOCKET", socket)
+            .env("MINTMARK_AGENT_SOCKET", self.home().join("none.sock"))
             .stdin(Stdio::null());
         command
     }
