@@ -1,5 +1,7 @@
 //! Nodes join without a token.
 
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use chaos_tests::counterparts::{Counterpart, Moto, isolated};
@@ -81,11 +83,46 @@ fn fifty_vms_join_with_one_line_that_predates_the_current_ca() {
     });
 }
 
+/// Joins with a token, and checks that the agent never connects to the metadata service that its environment names.
+fn assert_only_an_attestor_contacts_the_metadata_service(cloud: &Cloud, vm: &Vm) {
+    let metadata = TcpListener::bind("127.0.0.1:0").unwrap();
+    metadata.set_nonblocking(true).unwrap();
+    let address = metadata.local_addr().unwrap().to_string();
+    let run = |line: &str| {
+        let mut command = cloud.on_vm(vm, line);
+        command.env(
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+            format!("http://{address}"),
+        );
+        command.env("GCE_METADATA_HOST", &address).output().unwrap()
+    };
+    let token = cloud.json("mintmark token create");
+    let line = format!("{} --dir . -o json", token["command"].as_str().unwrap());
+    let joined: Value = serde_json::from_str(&succeeded(&line, &run(&line))).unwrap();
+    cloud.on_server(&format!(
+        "mintmark entry create --parent-id {} --spiffe-id spiffe://example.org/a --selector unix:uid:{}",
+        joined["id"],
+        current_uid()
+    ));
+    wait_until("the workload has its SVID", PATIENCE, || {
+        run("mintmark x509 fetch").status.success().then_some(())
+    });
+    assert!(!run("mintmark doctor -o json").stdout.is_empty());
+    cloud.lose_disk(vm);
+    assert_eq!(metadata.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+
+    // The listener does detect an agent that has the attestor.
+    run(&format!("{} --wait 1s", cloud.user_data("aws_iid")));
+    wait_until("the agent connects", PATIENCE, || metadata.accept().ok());
+    cloud.lose_disk(vm);
+}
+
 #[test]
 fn a_vm_rejoins_after_losing_its_disk_unless_it_is_banned() {
     isolated(&[Counterpart::Moto], || {
         let cloud = Cloud::start(Moto::ACCOUNT, 1, AWS_IID);
         let (vm, line) = (&cloud.vms[0], cloud.user_data("aws_iid"));
+        assert_only_an_attestor_contacts_the_metadata_service(&cloud, vm);
         for (mistake, expected) in [
             (
                 format!("{line} --attestor-option endpoint=a"),
@@ -229,6 +266,26 @@ fn a_role_joins_once_it_is_listed_and_rejoins_unless_it_is_banned() {
         wait_for_log(&cloud, vm, "add its role to attestation.aws_iam.roles");
         cloud.reconfigure(|text| text.replace("role/db", "role/web"));
         assert_eq!(cloud.finding("aws-iam")["severity"], "ok");
+
+        let is_reported = || {
+            cloud
+                .on_server("mintmark doctor -o json || true")
+                .contains("\"attestors\"")
+        };
+        let create_alias = |selector: &str| {
+            cloud.on_server(&format!(
+                "mintmark entry create --parent-id spiffe://example.org/spire/server \
+                 --spiffe-id spiffe://example.org/node/web --selector {selector}"
+            ))
+        };
+        create_alias("aws_iam:account_id:123456789012");
+        assert!(!is_reported());
+        create_alias("aws_iid:tag:app:web");
+        let advice = cloud.finding("attestors")["fix"].to_string();
+        assert!(advice.contains("[attestation.aws_iid]"), "{advice}");
+        cloud.reconfigure(|text| format!("{text}{AWS_IID}\n"));
+        assert!(!is_reported());
+
         let id = format!(
             "spiffe://example.org/spire/agent/aws_iam/123456789012/web/{}",
             vm.id

@@ -5,6 +5,7 @@
 
 mod agent;
 pub mod agent_files;
+mod attestors;
 mod aws;
 mod denied_agent;
 pub mod development;
@@ -86,7 +87,11 @@ pub async fn check_server(path: &Path, context: &Context) -> Vec<Finding> {
         Ok(_probe) => {
             let channel = socket_channel(&context.host, &config.listen.admin_socket);
             let key = server_file::kek_location_hint(&config, path);
-            let mut reported = check_cluster(channel, Some((path, &key)), context).await;
+            let mut reported = check_cluster(channel.clone(), Some((path, &key)), context).await;
+            let is_down = |one: &Finding| one.id == "running" && one.severity > Severity::Ok;
+            if !reported.iter().any(is_down) {
+                reported.extend(Box::pin(attestors::finding(&config, channel)).await);
+            }
             // Prefer local findings, which have more specific advice.
             let is_known = |one: &Finding| {
                 let same = |known: &Finding| known.id == one.id && known.severity > Severity::Ok;

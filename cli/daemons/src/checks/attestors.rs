@@ -1,0 +1,56 @@
+//! Finds node aliases that depend on a cloud attestor that this server does not enable.
+
+use ca_server::config::Config;
+use mintmark_cli_common::spiffe_id::{spiffe_id_from_wire, spiffe_id_to_wire};
+use mintmark_client::connect::RESPONSE_BYTES_MAX;
+use mintmark_client::consistency::Consistency;
+use mintmark_doctor::finding::{Finding, Severity};
+use mintmark_identity::spiffe_id::SpiffeId;
+use mintmark_proto::spire::entry::ListEntriesRequest;
+use mintmark_proto::spire::entry::entry_client::EntryClient;
+use mintmark_proto::spire::entry::list_entries_request::Filter;
+use tonic::transport::Channel;
+
+/// Maximum number of node aliases to check.
+const ALIASES_MAX: i32 = 1_000;
+
+/// Reports the first such alias. Other checks report a server that does not respond.
+pub async fn finding(config: &Config, channel: Channel) -> Option<Finding> {
+    let attestation = &config.attestation;
+    let attestors = [
+        ("aws_iid", attestation.aws_iid.is_some()),
+        ("aws_iam", attestation.aws_iam.is_some()),
+        ("gcp_iit", attestation.gcp_iit.is_some()),
+        ("azure_imds", attestation.azure_imds.is_some()),
+    ];
+    let server = SpiffeId::server_id(&config.trust_domain).to_string();
+    let request = ListEntriesRequest {
+        filter: Some(Filter {
+            by_parent_id: Some(spiffe_id_to_wire("parent ID", &server).ok()?),
+            ..Filter::default()
+        }),
+        page_size: ALIASES_MAX,
+        ..ListEntriesRequest::default()
+    };
+    let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let page = Consistency::Local.send_request("list node aliases", request, |request| {
+        client.list_entries(request)
+    });
+    let aliases = page.await.ok()?.entries;
+    let (alias, method) = aliases.iter().find_map(|alias| {
+        let mut types = alias.selectors.iter().map(|one| one.r#type.as_str());
+        let method = types.find(|method| attestors.contains(&(*method, false)))?;
+        Some((alias, method))
+    })?;
+    let id = spiffe_id_from_wire(alias.spiffe_id.as_ref()?);
+    let what =
+        format!("the node alias {id} selects {method} nodes, but that attestor is not configured");
+    let fix = format!(
+        "add `[attestation.{method}]` to each server's configuration, and restart the servers one at a time"
+    );
+    Some(
+        Finding::new("attestors", Severity::Warning, what)
+            .with_reason("such nodes cannot attest to this server")
+            .fix(fix),
+    )
+}
