@@ -63,7 +63,7 @@ fn what_cannot_be_replayed_is_listed_withdrawn_and_brought_back_as_advised() {
     let listed: Vec<Value> = listed.cloned().collect();
     assert_eq!(listed.len(), 3, "{}", preview.notes);
     assert!(listed.iter().all(|one| one["remedy"] == "withdrawn"));
-    for advice in ["entry apply", "policy set", "--oidc-issuer"] {
+    for advice in ["entry apply", "policy update", "--oidc-issuer"] {
         assert!(preview.notes.contains(advice), "{}", preview.notes);
     }
 
