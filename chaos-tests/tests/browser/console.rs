@@ -96,6 +96,13 @@ impl<'a> Console<'a> {
     }
 }
 
+/// Starts the console on an operator's machine, which has no agent.
+fn remote_ui(user: &RemoteUser) -> UiPage {
+    let mut command = user.command(&["ui"]);
+    command.env("MINTMARK_AGENT_SOCKET", user.home().join("no-agent.sock"));
+    UiPage::open(command)
+}
+
 /// Starts an agent for the node `/node/NAME`.
 fn join(dev: &DevCluster, name: &str) -> Daemon {
     let file = |suffix: &str| {
@@ -225,7 +232,7 @@ async fn the_console_shows_the_fleet_to_an_admin_and_only_their_scope_to_a_tenan
             ],
         );
 
-        let console = Console::open(&browser, UiPage::open(admin.command(&["ui"])));
+        let console = Console::open(&browser, remote_ui(&admin));
         console.visit("agents?state=connected", DESKTOP, "4 agents");
         stopped.stop();
         console.visit("agents?state=missing", DESKTOP, "/node/db-1");
@@ -236,7 +243,7 @@ async fn the_console_shows_the_fleet_to_an_admin_and_only_their_scope_to_a_tenan
         admin.json(&["request", "deny", &request]);
         waiting.wait().unwrap();
 
-        let console = Console::open(&browser, UiPage::open(tenant.command(&["ui"])));
+        let console = Console::open(&browser, remote_ui(&tenant));
         console.visit("", DESKTOP, "Upcoming expirations");
         console.expect("main", "limited to your scopes");
         let cluster_wide =
@@ -328,6 +335,10 @@ fn pages_link_to_each_other(console: &Console<'_>) {
     ] {
         console.visit(&format!("search?q={words}"), DESKTOP, heading);
     }
+    // An operator's name finds their events, although the log has only their ID.
+    for path in ["changes?about=ada", "search?q=ada"] {
+        console.visit(path, DESKTOP, "operator.sign-inada");
+    }
 }
 
 fn every_page_fits_a_phone_and_a_desktop(console: &Console<'_>, entry: &str) {
@@ -343,7 +354,11 @@ fn every_page_fits_a_phone_and_a_desktop(console: &Console<'_>, entry: &str) {
         ("entries", "identities?text=shop", "/shop/orders"),
         ("entry", &format!("entry?id={entry}"), "shop.example.org"),
         ("identity", &format!("identity?id={web}"), "valid SVID"),
-        ("explain", &format!("why?subject={web}"), "/shop/web"),
+        (
+            "explain",
+            &format!("why?subject={web}"),
+            "Matching identities",
+        ),
         ("expiring", "expiring", "/reports"),
         ("servers", "servers", "server-3"),
         ("authorities", "authorities", "Signing"),

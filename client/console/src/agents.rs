@@ -23,7 +23,7 @@ use super::page_content::{Field, PageContent, Query, agent_url, page_url, short_
 
 /// Page size for the agent list and for an agent's entry list.
 const PAGE_SIZE: i32 = 50;
-/// Number of missing agents that the overview names.
+/// Maximum number of missing agents listed in the overview.
 const MISSING_MAX: i32 = 3;
 const STATES: [(AgentState, &str, Tone); 5] = [
     (AgentState::Connected, "connected", Tone::Good),

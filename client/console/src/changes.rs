@@ -26,11 +26,7 @@ const PAGE_SIZE: usize = 50;
 const SAME_TIME_MAX: usize = 1_000;
 
 pub const FIELDS: &[Field] = &[
-    Field::text(
-        "about",
-        "Subject",
-        "SPIFFE ID or path, entry ID, serial number or action",
-    ),
+    Field::text("about", "Subject", "SPIFFE ID, entry ID, serial or action"),
     Field::text("actor", "Actor", "Name or SPIFFE ID"),
     Field::text("since", "From", "24h or 2027-01-15"),
     Field::text("until", "Until", "1h or 2027-01-31"),
@@ -202,7 +198,7 @@ pub async fn run_search(
     Ok(leaves)
 }
 
-/// Names an event's subject, and links to its page.
+/// Renders an event's subject as a link to its page.
 pub fn subject_cell(leaf: &Leaf, names: &OperatorNames) -> Cell {
     let identity = leaf.entry.as_ref().map(|entry| &entry.spiffe_id);
     let subject = identity
@@ -216,7 +212,7 @@ pub fn subject_cell(leaf: &Leaf, names: &OperatorNames) -> Cell {
     }
 }
 
-/// Names an actor, and links to all its events.
+/// Renders an actor's name as a link to the actor's events.
 pub fn actor_cell(actor: &str, names: &OperatorNames) -> Cell {
     let label = ACTOR_LABELS.into_iter().find(|(name, _)| *name == actor);
     let name = match (label, operator_name(actor, names)) {
@@ -247,6 +243,7 @@ mod tests {
         let operator = format!("spiffe://example.org/mintmark/operator/{id}");
         for (actor, names, shown) in [
             (operator.as_str(), &names, "ada"),
+            (&format!("operator/{id}"), &names, "ada"),
             (
                 operator.as_str(),
                 &BTreeMap::new(),

@@ -183,6 +183,12 @@ pub async fn approval_table(
             .map_or(("unknown to this version", &[][..]), |(first, rest)| {
                 (first, rest)
             });
+        // The first line ends with the action's consequences, for which the overview has no room.
+        let (action, effect) = action.split_once(": ").unwrap_or((action, ""));
+        let notes = std::iter::once(effect).chain(details.iter().map(String::as_str));
+        let notes: Vec<&str> = notes
+            .filter(|note| is_detailed && !note.is_empty())
+            .collect();
         let requester = operator_name(&request.requester, &names).cloned();
         let requester = requester.unwrap_or_else(|| short_id(&request.requester));
         let progress = format!(
@@ -200,7 +206,7 @@ pub async fn approval_table(
         };
         let by = page_url("changes", &[("actor", &request.requester)]);
         let mut row = vec![
-            Cell::from(action).with_note(details.join("; ")),
+            Cell::from(action).with_note(notes.join("; ")),
             Cell::from(requester).with_link(by),
             state,
         ];

@@ -144,7 +144,7 @@ impl Page<'_> {
 }
 
 pub fn render_failure(failure: &Failure) -> Markup {
-    // An older server is not a fault.
+    // An older server version is not treated as an error.
     let tone = if is_old_server(failure) {
         "neutral"
     } else {

@@ -12,13 +12,13 @@ use mintmark_proto::mintmark::audit::v1::SearchRequest;
 use mintmark_state::DECISION_DENIED;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial};
 
-use super::operator::OperatorNames;
+use super::operator::{OPERATOR_SUBJECT, OperatorNames};
 use super::page_content::Query;
 
 /// Display labels for actors that are not identities.
 pub const ACTOR_LABELS: [(&str, &str); 2] = [
     ("local", "local administrator"),
-    ("nobody", "unauthenticated caller"),
+    ("nobody", "unauthenticated"),
 ];
 /// Maximum number of operators that a name may resolve to.
 const OPERATORS_MAX: usize = 4;
@@ -72,7 +72,7 @@ impl Directory {
         format!("spiffe://{}{OPERATOR_PREFIX}{operator}", self.trust_domain)
     }
 
-    /// Returns the actors that a text may stand for.
+    /// Returns the actors that `text` may refer to.
     fn actors(&self, text: &str) -> Result<Vec<String>, Failure> {
         if let Some(actor) = unnamed_actor(text) {
             return Ok(vec![actor.to_owned()]);
@@ -107,7 +107,7 @@ impl Directory {
         // If the text matches many operator names, it probably refers to something other than an operator.
         for operator in self.operators_named(text).unwrap_or_default() {
             add(&|search| search.spiffe_id = self.operator_id(operator));
-            add(&|search| operator.clone_into(&mut search.entry_id));
+            add(&|search| search.entry_id = format!("{OPERATOR_SUBJECT}{operator}"));
         }
         if let Some(actor) = unnamed_actor(text).filter(|_| base.actor.is_empty()) {
             add(&|search| actor.clone_into(&mut search.actor));
@@ -257,6 +257,7 @@ mod tests {
                 "grace",
                 "--spiffe-id spiffe://x/mintmark/operator/0 --changes",
             ),
+            ("about", "grace", "--entry-id operator/0 --changes"),
             ("about", "6f1c", "--entry-id 6f1c --changes"),
             ("about", "6F:1C", "--serial 6f1c"),
             ("about", "x509.issue", "--action x509.issue"),

@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use super::operator::OperatorConnection;
 use super::page_content::{PageContent, agent_url, entry_url, short_id};
 
-/// Maximum number of expirations on their own page.
+/// Maximum number of items on the expirations page.
 pub const ITEMS_MAX: u32 = 200;
 
 pub async fn show_expiring(
@@ -43,7 +43,7 @@ pub async fn show_expiring(
             heading: "",
             columns: vec!["Name", "Expires", "Kind", "Impact"],
             rows: found.items.iter().map(row).collect(),
-            empty_message: "Nothing that needs manual renewal has an expiry.",
+            empty_message: "No upcoming expiration is visible to you.",
         }],
         command: connection.command(&["expiring", "--limit", &limit]),
         ..PageContent::default()

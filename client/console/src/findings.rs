@@ -27,7 +27,7 @@ const AGE_MAX: Duration = Duration::from_secs(30);
 pub struct Report {
     finished: Instant,
     at: Timestamp,
-    /// The most severe first.
+    /// Sorted by severity, most severe first.
     findings: Vec<Finding>,
 }
 

@@ -58,7 +58,7 @@ pub async fn show_leaf(
             let log = key.split('+').next().unwrap_or_default();
             let summary =
                 format!("Audit event {number} is included in the log {log}: the proof is verified.");
-            // Others cannot verify the proof of an erased leaf.
+            // Third parties cannot verify the proof of an erased leaf.
             let link = (!is_erased(&proof.extra))
                 .then(|| ("Download the proof", page_url("proof", &[("number", &text)])));
             (summary, link.into_iter().collect())
@@ -84,7 +84,7 @@ pub async fn show_leaf(
     })
 }
 
-/// Links the event to the objects that it names.
+/// Links the event to the objects that it references.
 fn facts(leaf: &wire::Leaf, names: &OperatorNames) -> Vec<(&'static str, Cell)> {
     let entry = leaf.entry.clone().unwrap_or_default();
     let issuance = leaf.issuance.clone().unwrap_or_default();

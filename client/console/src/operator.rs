@@ -31,10 +31,15 @@ const CHANNEL_AGE_MAX: Duration = Duration::from_secs(60);
 /// Display names by operator ID.
 pub type OperatorNames = BTreeMap<String, String>;
 
-/// Looks up an operator's name by SPIFFE ID or operator ID.
+/// Precedes the operator ID in the subject of audit events such as sign-ins.
+pub const OPERATOR_SUBJECT: &str = "operator/";
+
+/// Looks up an operator's name by SPIFFE ID or audit event subject.
 pub fn operator_name<'a>(id: &str, names: &'a OperatorNames) -> Option<&'a String> {
-    let operator = SpiffeId::parse(id).ok().and_then(|id| id.operator());
-    names.get(&operator.map_or_else(|| id.to_owned(), |id| id.to_string()))
+    match id.strip_prefix(OPERATOR_SUBJECT) {
+        Some(operator) => names.get(operator),
+        None => names.get(&SpiffeId::parse(id).ok()?.operator()?.to_string()),
+    }
 }
 
 /// A cached connection to the cluster.
@@ -167,7 +172,7 @@ impl Operator {
             return String::new();
         }
         let who = match (self.who.name.as_str(), self.who.caller.as_str()) {
-            // Its only role is implied.
+            // The local administrator's only role is implicit.
             ("", "local") => {
                 return "Signed in as the local administrator (admin socket)".to_owned();
             }

@@ -88,7 +88,7 @@ pub struct PageContent {
     pub badge: Option<Cell>,
     /// A one-sentence summary, if any.
     pub summary: String,
-    /// The properties of that object.
+    /// The properties of the displayed object.
     pub facts: Vec<(&'static str, Cell)>,
     pub panels: Markup,
     pub tables: Vec<Table>,

@@ -56,7 +56,7 @@ impl<'a> PodName<'a> {
                 "kubectl did not respond within {} s",
                 KUBECTL_WAIT_MAX.as_secs()
             );
-            Err(Failure::new("MM-3022", Exit::Timeout, what))
+            Err(Failure::new("MM-3022", Exit::Unavailable, what))
         });
         let pod = pod.map_err(|failure| {
             let get = arguments.join(" ");

@@ -241,7 +241,7 @@ fn tables(found: &Explanation, elsewhere: &[&str]) -> Vec<Table> {
     });
     // If the query does not specify a node, an entry matches as long as any node serves it.
     let is_fitting = |one: &&RegisteredEntry| {
-        found.is_for_any_machine
+        !found.is_for_one_node()
             && one.missing.is_empty()
             && !one.agents.is_empty()
             && !elsewhere.contains(&one.entry_id.as_str())

@@ -1,4 +1,4 @@
-//! The search across everything that the console displays.
+//! Global search across the console.
 
 use std::cmp::Reverse;
 use std::time::Duration;

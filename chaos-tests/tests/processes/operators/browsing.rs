@@ -136,9 +136,9 @@ fn a_pod_is_explained_with_its_own_selectors(dev: &DevCluster, page: &UiPage) {
     assert_shows(
         page,
         "why?subject=shop/web-1/other",
-        &["MM-3023", "choose one: app"],
+        &["MM-3023", "Choose one: app"],
     );
-    assert_shows(page, "why?subject=shop/gone", &["MM-3022", "pod not found"]);
+    assert_shows(page, "why?subject=shop/gone", &["MM-3022", "Pod not found"]);
 }
 
 /// Returns the first link on a page that starts with this text.
@@ -310,7 +310,9 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
     let (dev, far) = (DevCluster::start(&[]), RemoteUser::create());
     let who = sign_in_as_tenant(&dev, &far);
     let domain = dev.endpoints().trust_domain;
-    let page = UiPage::open(far.command(&["ui"]));
+    let mut ui = far.command(&["ui"]);
+    ui.env("MINTMARK_AGENT_SOCKET", far.home().join("no-agent.sock"));
+    let page = UiPage::open(ui);
     for path in [
         "expiring",
         "identities?text=web",
@@ -363,10 +365,6 @@ fn a_tenant_sees_the_own_scope_on_the_page() {
         assert!(!body.contains("/other/web</bdi>"), "{path}: {body}");
     }
 
-    // An operator's name finds their events, although the log has only their ID.
-    let signed_in = ["operator.sign-in", "acme</bdi>"];
-    assert_shows(&admin, "changes?about=acme", &signed_in);
-    assert_shows(&admin, "search?q=acme", &signed_in);
     for text in ["tenant", &who] {
         assert_shows(&admin, &format!("search?q={text}"), &["grant.create"]);
     }

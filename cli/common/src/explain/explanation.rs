@@ -212,6 +212,11 @@ impl Explanation {
         self.registered = response.matches.iter().map(RegisteredEntry::new).collect();
     }
 
+    /// Returns true if a local agent responded, so that the explanation applies to its node.
+    pub fn is_for_one_node(&self) -> bool {
+        !self.agent.is_empty()
+    }
+
     /// Returns the text to append to a verdict that may be incomplete.
     pub fn caveat(&self) -> &'static str {
         match self.truncated {
@@ -288,6 +293,12 @@ impl Explanation {
                 return format!(
                     "{} is registered, but no attested node is authorized to serve it: check its parent ID",
                     elsewhere.spiffe_id
+                );
+            }
+            Some(served) if !self.is_for_one_node() => {
+                let id = &served.spiffe_id;
+                return format!(
+                    "{id} is registered, and an attested node is authorized to serve it"
                 );
             }
             Some(elsewhere) => {
