@@ -21,6 +21,7 @@ use mintmark_audit::hashes::HashesError;
 use mintmark_audit::published::{HASH_WAIT_MAX, LogClient, PublishedLog, TileError};
 use mintmark_audit::search::{FoundLeaf, SearchError};
 use mintmark_audit::tail::{LeafChunk, LeavesError, TailError, TailRequest, read_when_stored};
+use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1 as wire;
 use mintmark_runtime::task::Tasks;
 use mintmark_state::State;
@@ -177,7 +178,9 @@ impl wire::audit_server::Audit for AuditService {
         &self,
         request: Request<wire::SearchRequest>,
     ) -> Result<Response<SearchStream>, Status> {
-        let _permit = self.guard.authorize(&request, Action::SearchAudit).await?;
+        let (_, permit) = self.guard.authorize(&request, Action::SearchAudit).await?;
+        let readable = |state: &State| permit.permitted_scopes(state, Permission::Read);
+        let scopes = self.guard.consensus.read(readable);
         let follower = StreamCaller::from_request(&request, Action::SearchAudit);
         let asked = request.into_inner();
         let limit = match usize::try_from(asked.limit) {
@@ -185,7 +188,10 @@ impl wire::audit_server::Audit for AuditService {
             Ok(limit) => limit,
         };
         let from_end = asked.from_end;
-        let found = self.audit.search().find(asked.into(), from_end);
+        let found = self
+            .audit
+            .search()
+            .find_within(&scopes, asked.into(), from_end);
         let stream = watched_search(self.guard.clone(), follower, found, limit);
         Ok(Response::new(Box::pin(stream)))
     }
