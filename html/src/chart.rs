@@ -23,7 +23,7 @@ pub(crate) fn percent(part: f64, whole: f64) -> String {
 /// Counts in consecutive periods of equal length.
 #[derive(Debug)]
 pub struct BarChart<'a> {
-    /// What is counted, in the singular.
+    /// The singular noun for the items being counted.
     pub noun: &'static str,
     pub start: Timestamp,
     pub period: Duration,
@@ -44,7 +44,7 @@ impl BarChart<'_> {
                 svg role="img" aria-label=(label) {
                     @for y in ["0", "50%", "100%"] { line x1="0" x2="100%" y1=(y) y2=(y) {} }
                     @for (index, &value) in self.counts.iter().enumerate().filter(|(_, value)| **value > 0) {
-                        // A small count stays visible beside a large one.
+                        // Keep small counts visible next to large ones.
                         @let height = (value as f64 / top as f64).max(0.01);
                         rect x=(percent(index as f64 + 0.15, bars)) width=(percent(0.7, bars))
                             y=(percent(1.0 - height, 1.0)) height=(percent(height, 1.0)) rx="1.5" {
