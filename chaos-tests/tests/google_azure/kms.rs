@@ -1,6 +1,10 @@
 //! A server whose key-encryption key and root key are in Cloud KMS or Key Vault.
 
+use std::path::PathBuf;
+use std::process::Command;
+
 use chaos_tests::counterparts::isolated;
+use chaos_tests::real_processes::restore_drill::{self, assert_bans_and_root_survive_a_restore};
 use mintmark_key_services::azure::fake::{self as key_vault, FakeKeyVault};
 use mintmark_key_services::gcp::fake::{self as cloud_kms, FakeCloudKms};
 use mintmark_runtime::host::Host;
@@ -9,7 +13,26 @@ use crate::site::{Cloud, MINT, Site};
 
 const LOG: &str = "ca/restarted.log";
 
-/// Moves both keys of a running cluster into the service, then restarts with a disabled key and with wrong credentials.
+impl restore_drill::RestorableServer for Site {
+    fn shell(&self, line: &str) -> Command {
+        Site::shell(self, "ca", line)
+    }
+
+    fn config(&self) -> PathBuf {
+        self.path("ca/server.toml")
+    }
+
+    fn stop(&mut self) {
+        Site::stop(self, "ca");
+    }
+
+    fn start(&mut self) {
+        self.restart_server();
+    }
+}
+
+/// Moves both keys of a running cluster into the service, restarts with a disabled key and with wrong credentials, and
+/// restores a backup.
 fn unseal_and_sign(site: &mut Site, [wrapping, signing]: [String; 2], set_disabled: impl Fn(bool)) {
     site.edit_config(|text| {
         format!(
@@ -44,6 +67,9 @@ fn unseal_and_sign(site: &mut Site, [wrapping, signing]: [String; 2], set_disabl
     site.extra_environment.clear();
     site.restart_server();
     site.wait_until_success(MINT);
+
+    let root = site.path("ca/root.pem").display().to_string();
+    assert_bans_and_root_survive_a_restore(site, &root);
 }
 
 #[test]

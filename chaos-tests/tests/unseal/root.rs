@@ -1,6 +1,7 @@
 //! Clusters whose root key is in a key service. OpenSSL verifies their SVIDs.
 
 use chaos_tests::counterparts::{Counterpart, isolated};
+use chaos_tests::real_processes::restore_drill::assert_bans_and_root_survive_a_restore;
 
 use crate::backend::{Backend, with_backend};
 use crate::site::{MINT, Site, eventually};
@@ -22,7 +23,8 @@ pub fn wait_for_root(site: &Site, name: &str, root: &str) {
     site.wait_until_success(name, &format!("{MINT}; {verify}"));
 }
 
-/// A self-signed cluster moves under an ECDSA root, and from there under an RSA root.
+/// A self-signed cluster moves under an ECDSA root, and from there under an RSA root. It is then restored, with its
+/// key-encryption key in the same service.
 fn move_between_roots(site: &mut Site, backend: &Backend) {
     site.configure("a", "");
     site.start("a");
@@ -37,6 +39,11 @@ fn move_between_roots(site: &mut Site, backend: &Backend) {
         wait_for_root(site, "a", &format!("{key}.pem"));
         site.wait_until_cleared("a", "upstream");
     }
+    let tables = root_tables(site, backend, "rsa") + &backend.kek_tables(site, &["kek1"]);
+    site.configure("a", &tables);
+    site.run("a", "mintmark cluster migrate-kek --to key-services");
+    let root = site.path("rsa.pem").display().to_string();
+    assert_bans_and_root_survive_a_restore(site, &root);
 }
 
 #[test]

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::Duration;
 
 use chaos_tests::real_processes::binary::mintmark_binary;
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::free_address::free_address;
+use chaos_tests::real_processes::machine::Machine;
+use chaos_tests::real_processes::restore_drill::RestorableServer;
 use chaos_tests::real_processes::status_page::send_request;
 use serde_json::Value;
 
@@ -111,20 +113,21 @@ impl Site {
         self.start(name);
     }
 
-    /// Runs a script in which `mintmark` connects to this server, and `$CONFIG` is its configuration.
-    pub fn try_run(&self, name: &str, script: &str) -> Output {
-        let script = format!("mintmark() {{ \"$BINARY\" \"$@\"; }}\n{script}");
-        let socket = self.path(&format!("admin/{name}.sock"));
-        Command::new("sh")
-            .args(["-ec", &script])
+    /// Prepares a script in which `mintmark` connects to this server, and `$CONFIG` is its configuration.
+    fn shell_on(&self, name: &str, script: &str) -> Command {
+        let mut shell = Machine::at(self.directory.path()).shell(&format!("set -e\n{script}"));
+        shell
             .envs(self.environment.iter().cloned())
-            .env("BINARY", mintmark_binary())
-            .env("MINTMARK_SERVER_SOCKET", socket)
-            .env("CONFIG", self.path(&format!("config/{name}.toml")))
-            .current_dir(self.directory.path())
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
+            .env(
+                "MINTMARK_SERVER_SOCKET",
+                self.path(&format!("admin/{name}.sock")),
+            )
+            .env("CONFIG", self.path(&format!("config/{name}.toml")));
+        shell
+    }
+
+    pub fn try_run(&self, name: &str, script: &str) -> Output {
+        self.shell_on(name, script).output().unwrap()
     }
 
     pub fn run(&self, name: &str, script: &str) -> String {
@@ -202,6 +205,25 @@ impl Site {
         format!(
             "mintmark backup restore backup.age --key-file backup.key --pin {pin} --config $CONFIG --accept-lost-denials"
         )
+    }
+}
+
+/// A site whose only server is `a`.
+impl RestorableServer for Site {
+    fn shell(&self, line: &str) -> Command {
+        self.shell_on("a", line)
+    }
+
+    fn config(&self) -> PathBuf {
+        self.path("config/a.toml")
+    }
+
+    fn stop(&mut self) {
+        self.kill("a");
+    }
+
+    fn start(&mut self) {
+        self.start_binary("a", mintmark_binary());
     }
 }
 

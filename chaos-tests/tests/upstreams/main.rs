@@ -14,5 +14,6 @@ mod key_service;
 mod moves;
 mod offline;
 mod outage;
+mod restores;
 mod site;
 mod traffic;

@@ -73,6 +73,7 @@ fn certificates_are_imported_one_after_another_and_mistakes_are_explained() {
         for action in ["\"authority.request\"", "\"authority.import\""] {
             assert!(log.contains(action), "{action}");
         }
+        site.restore_under("root", true);
     });
 }
 
