@@ -123,3 +123,30 @@ fn a_server_moves_its_key_encryption_key_to_kms() {
         run("mintmark jwt mint --spiffe-id spiffe://example.org/a --audience a");
     });
 }
+
+/// Runs the script in the guide's user data, with a directory in place of `/etc/mintmark` and systemd.
+#[test]
+fn the_guides_user_data_starts_a_cluster_under_a_root_in_kms() {
+    isolated(&[Counterpart::Moto], || {
+        let (moto, folder) = (Moto::start(), SetupFolder::create());
+        let arn = create_key(&moto, "KeySpec='ECC_NIST_P384', KeyUsage='SIGN_VERIFY'");
+        let guide = include_str!("../../../docs/guides/root-in-hsm.md");
+        let (_, script) = guide.split_once("runcmd:\n  - |").unwrap();
+        let (script, _) = script.split_once("```").unwrap();
+        let (api, peer) = (free_address(), free_address());
+        let place = format!("{api} --peer-address {peer} --dir .");
+        let start = format!("mintmark init --trust-domain example.org --address {place}");
+        let script = script
+            .replace("\n    ", "\n")
+            .replace("KEY_ARN", &arn)
+            .replace("/etc/mintmark", &folder.path().display().to_string())
+            .replace("ca1.example.org", &place)
+            .replace("systemctl enable --now mintmark-server", &start);
+        let script = format!(
+            "{script}mintmark x509 mint --spiffe-id spiffe://example.org/test --write test
+             openssl verify -CAfile root.pem -untrusted test/svid.pem test/svid.pem"
+        );
+        let mut shell = Machine::at(folder.path()).shell(&script);
+        succeeded(&script, &shell.envs(moto.environment()).output().unwrap());
+    });
+}
