@@ -308,12 +308,7 @@ fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) 
     run(dev, "governance approvals --require 1");
     let mut waiting = lin.command(&words("request elevate --role auditor"));
     let mut waiting = waiting.stderr(std::process::Stdio::null()).spawn().unwrap();
-    let request =
-        chaos_tests::real_processes::wait::wait_until("a request", super::PATIENCE, || {
-            run(dev, "request list")[0]["id"]
-                .as_str()
-                .map(str::to_owned)
-        });
+    let request = open_request(dev);
     prints(dev, "request list", &["ASKED BY", "  lin\n"]);
     // A developer may not list names, but knows their own.
     shows(lin.run(&words("request list")), &["  lin\n"]);
@@ -323,8 +318,42 @@ fn operators_have_names(dev: &DevCluster, grace: &RemoteUser, lin: &RemoteUser) 
     );
     assert!(!waiting.wait().unwrap().success());
 
+    changing_an_endpoint_needs_one_request(dev, grace);
+
     assert!(!prints(dev, "audit list --denied", &[]).contains("ListNames"));
     assert_eq!(run(dev, "operator suspend lin")["state"], "suspended");
     refused(dev, &["operator", "suspend", "linn"], 2, "MM-3004");
     refused(dev, &["authenticator", "show", "laptop"], 3, "MM-3955");
+}
+
+fn changing_an_endpoint_needs_one_request(dev: &DevCluster, admin: &RemoteUser) {
+    let line = |verb: &str, port: u16| {
+        format!("federation {verb} moved.test --profile https_web --url https://127.0.0.1:{port}/")
+    };
+    // The federation is saved although nothing listens.
+    assert!(complaint(&dev.run(&words(&line("create", 1)))).contains("MM-1390"));
+    for (verb, port) in [("update", 2), ("create", 3)] {
+        let mut command = admin.command(&words(&line(verb, port)));
+        let waiting = command
+            .stderr(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        let request = open_request(dev);
+        prints(
+            dev,
+            &format!("request show {request}"),
+            &[&format!("127.0.0.1:{port}")],
+        );
+        shows(admin.run(&["request", "deny", &request]), &[]);
+        let said = complaint(&waiting.wait_with_output().unwrap());
+        assert!(said.contains("cannot update the federation"), "{said}");
+    }
+}
+
+/// Waits until an approval request is open, and returns its ID.
+fn open_request(dev: &DevCluster) -> String {
+    chaos_tests::real_processes::wait::wait_until("a request", super::PATIENCE, || {
+        let requests = run(dev, "request list");
+        requests[0]["id"].as_str().map(str::to_owned)
+    })
 }

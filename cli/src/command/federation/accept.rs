@@ -251,21 +251,23 @@ pub(super) fn print_warnings(warnings: &[String]) {
     }
 }
 
-/// Creates the federation and fetches its initial bundle. Prints and returns the warnings about the bundle file.
+/// Creates or updates the federation and fetches its bundle. Prints and returns the warnings about the bundle file.
 pub async fn run(
     args: &AcceptArgs,
+    has_endpoint: bool,
     channel: Channel,
     context: &Context,
 ) -> Result<Vec<String>, Failure> {
     let mut warnings = Vec::new();
     let (endpoint, bundle) = args.partner(&mut warnings, context)?;
     print_warnings(&warnings);
-    federate(args, endpoint, bundle, channel, context).await?;
+    federate(args, has_endpoint, endpoint, bundle, channel, context).await?;
     Ok(warnings)
 }
 
 async fn federate(
     args: &AcceptArgs,
+    has_endpoint: bool,
     endpoint: Option<BundleEndpoint>,
     bundle: Option<Bundle>,
     channel: Channel,
@@ -277,12 +279,15 @@ async fn federate(
     let domain = &args.trust_domain;
     let wanted = relationship_to_spire(domain, &endpoint, bundle.as_ref(), None);
     let mut client = TrustDomainClient::new(channel);
-    match create(&mut client, wanted.clone(), context).await? {
-        Ok(()) => return refresh(&mut client, domain).await,
-        Err(refused) if refused.code() == Code::AlreadyExists => {}
-        Err(refused) => {
-            let operation = format!("federate with {domain}");
-            return Err(Failure::from_status(&operation, &refused));
+    // With approvals, trying to create an existing federation would open a request that can only fail.
+    if !has_endpoint {
+        match create(&mut client, wanted.clone(), context).await? {
+            Ok(()) => return refresh(&mut client, domain).await,
+            Err(refused) if refused.code() == Code::AlreadyExists => {}
+            Err(refused) => {
+                let operation = format!("federate with {domain}");
+                return Err(Failure::from_status(&operation, &refused));
+            }
         }
     }
     if args.bundle.is_none() {
