@@ -272,15 +272,21 @@ fn a_role_joins_once_it_is_listed_and_rejoins_unless_it_is_banned() {
                 .on_server("mintmark doctor -o json || true")
                 .contains("\"attestors\"")
         };
-        let create_alias = |selector: &str| {
+        let create_alias = |id: &str, selector: &str| {
             cloud.on_server(&format!(
                 "mintmark entry create --parent-id spiffe://example.org/spire/server \
-                 --spiffe-id spiffe://example.org/node/web --selector {selector}"
+                 --spiffe-id spiffe://example.org/node/web --entry-id {id} --selector {selector}"
             ))
         };
-        create_alias("aws_iam:account_id:123456789012");
+        // These fill the first page of aliases.
+        cloud.on_server(
+            "{ echo entries:; for i in $(seq 1000); do echo \"- {parent_id: 'spiffe://example.org/spire/server', \
+             spiffe_id: 'spiffe://example.org/node/a$i', selectors: ['x509pop:subject:cn:a$i']}\"; done; } \
+             >aliases.yaml && mintmark entry apply -f aliases.yaml",
+        );
+        create_alias("web-role", "aws_iam:account_id:123456789012");
         assert!(!is_reported());
-        create_alias("aws_iid:tag:app:web");
+        create_alias("web-tag", "aws_iid:tag:app:web");
         let advice = cloud.finding("attestors")["fix"].to_string();
         assert!(advice.contains("[attestation.aws_iid]"), "{advice}");
         cloud.reconfigure(|text| format!("{text}{AWS_IID}\n"));

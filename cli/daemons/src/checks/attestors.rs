@@ -11,8 +11,7 @@ use mintmark_proto::spire::entry::entry_client::EntryClient;
 use mintmark_proto::spire::entry::list_entries_request::Filter;
 use tonic::transport::Channel;
 
-/// Maximum number of node aliases to check.
-const ALIASES_MAX: i32 = 1_000;
+const PAGE_SIZE: i32 = 1_000;
 
 /// Reports the first such alias. Other checks report a server that does not respond.
 pub async fn finding(config: &Config, channel: Channel) -> Option<Finding> {
@@ -24,25 +23,35 @@ pub async fn finding(config: &Config, channel: Channel) -> Option<Finding> {
         ("azure_imds", attestation.azure_imds.is_some()),
     ];
     let server = SpiffeId::server_id(&config.trust_domain).to_string();
-    let request = ListEntriesRequest {
+    let mut request = ListEntriesRequest {
         filter: Some(Filter {
             by_parent_id: Some(spiffe_id_to_wire("parent ID", &server).ok()?),
             ..Filter::default()
         }),
-        page_size: ALIASES_MAX,
+        page_size: PAGE_SIZE,
         ..ListEntriesRequest::default()
     };
     let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let page = Consistency::Local.send_request("list node aliases", request, |request| {
-        client.list_entries(request)
-    });
-    let aliases = page.await.ok()?.entries;
-    let (alias, method) = aliases.iter().find_map(|alias| {
-        let mut types = alias.selectors.iter().map(|one| one.r#type.as_str());
-        let method = types.find(|method| attestors.contains(&(*method, false)))?;
-        Some((alias, method))
-    })?;
-    let id = spiffe_id_from_wire(alias.spiffe_id.as_ref()?);
+    let (id, method) = loop {
+        let page =
+            Consistency::Local.send_request("list node aliases", request.clone(), |request| {
+                client.list_entries(request)
+            });
+        let page = page.await.ok()?;
+        let found = page.entries.iter().find_map(|alias| {
+            let mut types = alias.selectors.iter().map(|one| one.r#type.as_str());
+            let method = types.find(|method| attestors.contains(&(*method, false)))?;
+            Some((
+                spiffe_id_from_wire(alias.spiffe_id.as_ref()?),
+                method.to_owned(),
+            ))
+        });
+        match found {
+            Some(found) => break found,
+            None if page.next_page_token.is_empty() => return None,
+            None => request.page_token = page.next_page_token,
+        }
+    };
     let what =
         format!("the node alias {id} selects {method} nodes, but that attestor is not configured");
     let fix = format!(
