@@ -110,6 +110,7 @@ async fn enable(args: EnableArgs, context: &Context) -> Result<(), Failure> {
     first.validate().map_err(|error| {
         Failure::new("MM-3600", Exit::Usage, "invalid admin grant").with_cause(&error)
     })?;
+    grant::warn_about_unknown_selectors(&first);
     let mut client = grant::connect_governance(context).await?;
     let asked = wire::EnableRequest {
         first: Some((&first).into()),

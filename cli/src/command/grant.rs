@@ -2,6 +2,7 @@
 
 mod create_args;
 mod end_time;
+mod unknown_selectors;
 
 use clap::{Args, Subcommand};
 use mintmark_cli_common::context::Context;
@@ -25,6 +26,7 @@ use self::create_args::CreateArgs;
 pub use self::create_args::GrantFileEntry;
 pub use self::end_time::EndTime;
 use self::end_time::OptionalEndTime;
+pub use self::unknown_selectors::warn_about_unknown_selectors;
 
 /// Subcommands of `mintmark grant`.
 #[derive(Debug, Subcommand)]
@@ -208,6 +210,7 @@ async fn update(args: UpdateArgs, context: &Context) -> Result<(), Failure> {
 
 async fn create(args: CreateArgs, context: &Context) -> Result<(), Failure> {
     let wanted = args.into_grants(context)?;
+    wanted.iter().for_each(warn_about_unknown_selectors);
     let mut client = connect_governance(context).await?;
     let existing = list_grants(&mut client, Consistency::Linearizable).await?;
     let mut grants = Vec::new();

@@ -52,6 +52,8 @@ async fn names_are_shown_and_accepted_and_resources_can_be_shown_and_updated() {
     run(&dev, "governance enable --who oidc:group:admnis");
     let enable = words("governance enable --who oidc:group:admins");
     refused(&dev, &enable, 6, "mintmark grant create");
+    let mistyped = dev.run(&words("governance enable --who oidc:grup:admins"));
+    assert!(complaint(&mistyped).contains("no operator can match oidc:grup:admins"));
     run(&dev, "grant create --who oidc:group:admins --role admin");
     run(
         &dev,

@@ -18,7 +18,7 @@ use mintmark_proto::mintmark::governance::v1::GetStatusRequest;
 use super::files::Declared;
 use super::invalid;
 use super::plan::{Action, Change, Kind, Names, Plan, Target, Values, Verb, lockout};
-use crate::command::grant::{GrantFileEntry, connect_governance};
+use crate::command::grant::{GrantFileEntry, connect_governance, warn_about_unknown_selectors};
 
 pub async fn fetch(context: &Context) -> Result<Vec<Grant>, Failure> {
     let mut client = connect_governance(context).await?;
@@ -139,6 +139,7 @@ fn put(
     plan: &mut Plan,
 ) -> Result<(), Failure> {
     let name = name(new);
+    warn_about_unknown_selectors(new);
     if let Some(old) = old {
         new.id = old.id;
         // Access reviews extend this date in the cluster, and applying an older file must not revert the extension.
