@@ -8,34 +8,28 @@ use tonic::transport::Channel;
 
 use crate::consistency::Consistency;
 use crate::failure::{Failure, invalid_response_error};
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 100_000;
+use crate::pagination::fetch_all;
 
 /// Lists all grants, following pagination.
 pub async fn list_grants(
     client: &mut GovernanceClient<Channel>,
     consistency: Consistency,
 ) -> Result<Vec<Grant>, Failure> {
-    let mut grants = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListGrantsRequest {
+    let mut client = client.clone();
+    let grants = fetch_all(async move |page_token| {
+        let request = wire::ListGrantsRequest {
             page_size: 0,
             page_token,
         };
         let page = consistency
-            .send_request("list grants", asked, |asked| client.list_grants(asked))
+            .send_request("list grants", request, |request| {
+                client.list_grants(request)
+            })
             .await?;
-        for wire in &page.grants {
-            grants.push(parse_grant(Some(wire))?);
-        }
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(grants)
+        Ok((page.grants, page.next_page_token))
+    })
+    .await?;
+    grants.iter().map(Some).map(parse_grant).collect()
 }
 
 /// Parses the grant in a response.

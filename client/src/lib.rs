@@ -20,6 +20,8 @@ pub mod failure;
 pub mod grants;
 pub mod installation;
 pub mod notice;
+pub mod operators;
+pub mod pagination;
 pub mod remote;
 pub mod shell;
 pub mod time_format;

@@ -6,6 +6,7 @@ use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::federation::v1 as wire;
 use mintmark_proto::mintmark::federation::v1::federation_client::FederationClient;
@@ -14,9 +15,6 @@ use mintmark_runtime::config::closest_word;
 use tonic::transport::Channel;
 
 use crate::bundle::fetch_bundle;
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 1_000;
 
 /// Next-step hint shown when federation partners need the new bundle.
 pub const SEND_INVITATION: &str = "send them the output of `mintmark federation invite`, or of `mintmark bundle show --format spiffe` if they run SPIRE";
@@ -27,26 +25,23 @@ pub async fn list_domains(
     consistency: Consistency,
 ) -> Result<Vec<wire::Domain>, Failure> {
     let mut client = FederationClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut domains = BTreeMap::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListDomainsRequest {
+    let domains = fetch_all(async move |page_token| {
+        let request = wire::ListDomainsRequest {
             page_size: 0,
             page_token,
         };
         let page = consistency
-            .send_request("list the federations", asked, |asked| {
-                client.list_domains(asked)
+            .send_request("list the federations", request, |request| {
+                client.list_domains(request)
             })
             .await?;
-        let named = page.domains.into_iter();
-        domains.extend(named.map(|domain| (domain.trust_domain.clone(), domain)));
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(domains.into_values().collect())
+        Ok((page.domains, page.next_page_token))
+    })
+    .await?;
+    let by_name = domains
+        .into_iter()
+        .map(|domain| (domain.trust_domain.clone(), domain));
+    Ok(by_name.collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
 /// Returns the names of the federated trust domains, or `None` if the caller cannot list them.

@@ -8,7 +8,8 @@ use mintmark_cli_common::resource;
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::consistency::{Consistency, ConsistencyArgs};
-use mintmark_client::failure::{Failure, invalid_response_error};
+use mintmark_client::failure::Failure;
+use mintmark_client::operators::{list_operators, parse_operator};
 use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
@@ -18,9 +19,6 @@ use mintmark_proto::mintmark::signin::v1::{EraseNameRequest, ListNamesRequest};
 use mintmark_proto::mintmark::state::v1 as state;
 
 use super::grant;
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 100_000;
 
 /// Subcommands of `mintmark operator`.
 #[derive(Debug, Subcommand)]
@@ -80,11 +78,6 @@ async fn resolve(input: &str, context: &Context) -> Result<String, Failure> {
     let records = list(Consistency::Linearizable, context).await?;
     let id = parse_id(&resource::resolve_id(&records, input)?).map(|id| id.to_string());
     id.ok_or_else(|| resource::invalid_id(input, "operator"))
-}
-
-fn parse_operator(wire: Option<&state::Operator>) -> Result<Operator, Failure> {
-    let operator = wire.and_then(|wire| Operator::try_from(wire).ok());
-    operator.ok_or_else(|| invalid_response_error("the server returned an invalid operator"))
 }
 
 fn describe(operator: &Operator, name: &str, now: Timestamp) -> Record {
@@ -151,26 +144,7 @@ pub async fn run(command: OperatorCommand, context: &Context) -> Result<(), Fail
 
 async fn list(consistency: Consistency, context: &Context) -> Result<Vec<Record>, Failure> {
     let mut client = grant::connect_governance(context).await?;
-    let mut operators = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListOperatorsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = consistency
-            .send_request("list operators", asked, |asked| {
-                client.list_operators(asked)
-            })
-            .await?;
-        for wire in &page.operators {
-            operators.push(parse_operator(Some(wire))?);
-        }
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
+    let operators = list_operators(&mut client, consistency).await?;
     let mut client = SignInClient::new(context.args.connect_server(&context.host).await?);
     let asked = client.list_names(ListNamesRequest {});
     let mut names = send_request("list operator names", asked).await?.names;

@@ -20,6 +20,7 @@ use mintmark_client::approvals::{
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure, invalid_response_error};
 use mintmark_client::notice::{print_note, to_one_line};
+use mintmark_client::pagination::fetch_all;
 use mintmark_client::remote::session::signed_in_identity;
 use mintmark_governance::approval::{ActionStatement, RequestId, sign_approval};
 use mintmark_governance::role::OperatorRole;
@@ -36,9 +37,6 @@ use self::description::{describe, describe_checked, state_name, words};
 use super::authenticator::{BROWSER_TIMEOUT, no_signing_page_error, open_or_print_url};
 use super::grant::EndTime;
 use super::login;
-
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 1_000;
 
 /// Subcommands of `mintmark request`.
 #[derive(Debug, Subcommand)]
@@ -167,20 +165,16 @@ async fn show(request: &ActionRequest, context: &Context) -> Result<(), Failure>
 /// Returns the open requests, or all of them, oldest first.
 pub async fn fetch_requests(all: bool, context: &Context) -> Result<Vec<ActionRequest>, Failure> {
     let mut client = connect_approvals(context).await?;
-    let (mut requests, mut page_token) = (Vec::new(), String::new());
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListRequestsRequest {
+    let mut requests = fetch_all(async |page_token| {
+        let call = client.list_requests(wire::ListRequestsRequest {
             page_size: 0,
             page_token,
             all,
-        };
-        let page = send_request("list the requests", client.list_requests(asked)).await?;
-        requests.extend(page.requests);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
+        });
+        let page = send_request("list the requests", call).await?;
+        Ok((page.requests, page.next_page_token))
+    })
+    .await?;
     requests.sort_by_key(|one| one.opened_at_ms);
     Ok(requests)
 }

@@ -14,6 +14,7 @@ use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::node::v1 as wire;
 use mintmark_proto::mintmark::node::v1::nodes_client::NodesClient;
@@ -153,19 +154,15 @@ fn describe(enrolment: &wire::TpmEnrolmentInfo) -> Record {
 }
 
 async fn list(client: &mut NodesClient<Channel>) -> Result<Vec<wire::TpmEnrolmentInfo>, Failure> {
-    let (mut enrolments, mut page_token) = (Vec::new(), String::new());
-    loop {
-        let request = client.list_tpm_enrolments(wire::ListTpmEnrolmentsRequest {
+    fetch_all(async |page_token| {
+        let call = client.list_tpm_enrolments(wire::ListTpmEnrolmentsRequest {
             page_size: 0,
             page_token,
         });
-        let page = send_request("list the enrolled TPMs", request).await?;
-        enrolments.extend(page.enrolments);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(enrolments);
-        }
-    }
+        let page = send_request("list the enrolled TPMs", call).await?;
+        Ok((page.enrolments, page.next_page_token))
+    })
+    .await
 }
 
 /// Resolves `input` to the hash of exactly one enrolment.

@@ -7,6 +7,7 @@ use mintmark_cli_common::federation::list_domains;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
+use mintmark_client::pagination::fetch_all;
 use mintmark_html::components::{Tone, panel};
 use mintmark_html::rotation::{authority_table, rotation_timeline};
 use mintmark_html::servers::{health_tile, server_table};
@@ -24,8 +25,6 @@ use tonic::transport::Channel;
 use super::operator::{OperatorConnection, operator_name};
 use super::page_content::{PageContent, page_url, short_id};
 
-/// Maximum number of pages of approval requests to fetch.
-const PAGES_MAX: usize = 10;
 const OLD_SERVER: &str = "this view requires release 0.4 or later on the server";
 
 pub fn cluster_client(channel: &Channel) -> ClusterClient<Channel> {
@@ -234,18 +233,13 @@ pub async fn approval_table(
 async fn fetch_requests(channel: &Channel) -> Result<Vec<ActionRequest>, Failure> {
     let mut client =
         ApprovalsClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let (mut requests, mut page_token) = (Vec::new(), String::new());
-    for _ in 0..PAGES_MAX {
+    fetch_all(async move |page_token| {
         let request = Consistency::Local.to_request(ListRequestsRequest {
             page_token,
             ..ListRequestsRequest::default()
         });
         let page = send_request("list the requests", client.list_requests(request)).await?;
-        requests.extend(page.requests);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(requests)
+        Ok((page.requests, page.next_page_token))
+    })
+    .await
 }

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
-use mintmark_client::failure::{Failure, invalid_response_error};
+use mintmark_client::failure::Failure;
 use mintmark_client::grants::list_grants;
+use mintmark_client::operators::list_operators;
 use mintmark_governance::grant::Grant;
 use mintmark_governance::operator::Operator;
 use mintmark_proto::mintmark::approval::v1::approvals_client::ApprovalsClient;
@@ -23,9 +24,6 @@ use mintmark_proto::mintmark::signin::v1::sign_in_client::SignInClient;
 use mintmark_proto::mintmark::state::v1 as state;
 use tonic::Code;
 use tonic::transport::Channel;
-
-/// Maximum number of pages of operators to fetch.
-const PAGES_MAX: usize = 100_000;
 
 /// The caller and the facts visible to them.
 #[derive(Debug)]
@@ -105,7 +103,7 @@ impl ClusterWideFacts {
         let response = roles.get_status(governance::GetStatusRequest {});
         let governance = send_request("read the status", response).await?;
         let grants = list_grants(&mut roles, Consistency::default()).await?;
-        let operators = list_operators(&mut roles).await?;
+        let operators = list_operators(&mut roles, Consistency::default()).await?;
         let mut approvals = ApprovalsClient::new(channel.clone());
         let response = approvals.get_rule(GetRuleRequest {});
         let approval_rule = send_request("read the approval rule", response).await?.rule;
@@ -132,25 +130,4 @@ impl ClusterWideFacts {
             incidents,
         })
     }
-}
-
-async fn list_operators(client: &mut GovernanceClient<Channel>) -> Result<Vec<Operator>, Failure> {
-    let mut operators = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let request = governance::ListOperatorsRequest {
-            page_size: 0,
-            page_token,
-        };
-        let page = send_request("list operators", client.list_operators(request)).await?;
-        for wire in &page.operators {
-            let invalid = |_| invalid_response_error("the server returned an invalid operator");
-            operators.push(Operator::try_from(wire).map_err(invalid)?);
-        }
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(operators)
 }

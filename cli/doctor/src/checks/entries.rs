@@ -6,6 +6,7 @@ use mintmark_cli_common::duration::format_duration;
 use mintmark_cli_common::spiffe_id::spiffe_id_from_wire;
 use mintmark_client::connect::RESPONSE_BYTES_MAX;
 use mintmark_client::consistency::Consistency;
+use mintmark_client::pagination::fetch_at_most;
 use mintmark_identity::validity::longest_svid_ttl;
 use mintmark_proto::mintmark::state::v1::Settings;
 use mintmark_proto::spire::entry::ListEntriesRequest;
@@ -29,9 +30,7 @@ pub struct ScannedEntries {
 
 pub async fn scan(channel: Channel) -> ScannedEntries {
     let mut client = EntryClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let (mut entries, mut page_token) = (Vec::new(), String::new());
-    let mut interruption = Some("`doctor` reached its page limit".to_owned());
-    for _ in 0..PAGES_MAX {
+    let (entries, interruption) = fetch_at_most(PAGES_MAX, async move |page_token| {
         let request = ListEntriesRequest {
             filter: None,
             output_mask: Some(EntryMask {
@@ -44,26 +43,17 @@ pub async fn scan(channel: Channel) -> ScannedEntries {
             page_token,
         };
         // A local read also works without a quorum.
-        let page = Consistency::Local.send_request("list entries", request, |request| {
-            client.list_entries(request)
-        });
-        let page = match page.await {
-            Ok(page) => page,
-            Err(failure) => {
-                interruption = Some(failure.reason().to_owned());
-                break;
-            }
-        };
-        entries.extend(page.entries);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            interruption = None;
-            break;
-        }
-    }
+        let page = Consistency::Local
+            .send_request("list entries", request, |request| {
+                client.list_entries(request)
+            })
+            .await?;
+        Ok((page.entries, page.next_page_token))
+    })
+    .await;
     ScannedEntries {
         entries,
-        interruption,
+        interruption: interruption.as_ref().map(ToString::to_string),
     }
 }
 

@@ -10,6 +10,7 @@ use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_client::notice::print_note;
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -24,8 +25,6 @@ use tonic::transport::Channel;
 
 /// Number of agents per request.
 const PAGE_SIZE: i32 = 500;
-/// Maximum number of pages to fetch.
-const PAGES_MAX: usize = 100_000;
 
 /// An agent's record, together with its presence information as reported by the servers.
 #[derive(Debug)]
@@ -98,25 +97,22 @@ pub async fn list(
     consistency: Consistency,
     filter: Option<Filter>,
 ) -> Result<Vec<AttestedAgent>, Failure> {
-    let mut agents = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListAgentsRequest {
+    fetch_all(async |page_token| {
+        let request = wire::ListAgentsRequest {
             page_size: PAGE_SIZE,
             page_token,
             filter: filter.clone(),
             output_mask: None,
         };
-        let response = consistency
-            .send_request("list agents", asked, |asked| client.list_agents(asked))
+        let page = consistency
+            .send_request("list agents", request, |request| {
+                client.list_agents(request)
+            })
             .await?;
-        agents.extend(response.agents.into_iter().map(AttestedAgent::new));
-        page_token = response.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(agents)
+        let agents = page.agents.into_iter().map(AttestedAgent::new);
+        Ok((agents.collect(), page.next_page_token))
+    })
+    .await
 }
 
 /// Fetches presence information and adds it to the agents. Warns if it is incomplete.

@@ -8,6 +8,7 @@ use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
+use mintmark_client::pagination::fetch_all;
 use mintmark_proto::header::{EntryOrigin, ORIGIN_HEADER};
 use mintmark_proto::spire::entry as wire;
 use mintmark_proto::spire::entry::entry_client::EntryClient;
@@ -21,8 +22,6 @@ use super::document::EntryDocument;
 const PAGE_SIZE: i32 = 500;
 /// Maximum bytes of entries per request: half of the server's limit.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// Maximum number of pages to fetch. This is enough for more entries than a cluster can store.
-const PAGES_MAX: usize = 100_000;
 /// Maximum number of entries deleted per request.
 pub const DELETED_MAX: usize = 10_000;
 
@@ -150,25 +149,22 @@ pub async fn list(
     filter: wire::list_entries_request::Filter,
     consistency: Consistency,
 ) -> Result<Vec<EntryDocument>, Failure> {
-    let mut entries = Vec::new();
-    let mut page_token = String::new();
-    for _ in 0..PAGES_MAX {
-        let asked = wire::ListEntriesRequest {
+    fetch_all(async |page_token| {
+        let request = wire::ListEntriesRequest {
             filter: Some(filter.clone()),
             output_mask: None,
             page_size: PAGE_SIZE,
             page_token,
         };
-        let response = consistency
-            .send_request("list entries", asked, |asked| client.list_entries(asked))
+        let page = consistency
+            .send_request("list entries", request, |request| {
+                client.list_entries(request)
+            })
             .await?;
-        entries.extend(response.entries.iter().map(EntryDocument::from_wire));
-        page_token = response.next_page_token;
-        if page_token.is_empty() {
-            break;
-        }
-    }
-    Ok(entries)
+        let entries = page.entries.iter().map(EntryDocument::from_wire);
+        Ok((entries.collect(), page.next_page_token))
+    })
+    .await
 }
 
 /// Returns the created or updated entries. The first failure is stored and later ones are printed.

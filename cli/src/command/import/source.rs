@@ -12,6 +12,7 @@ use mintmark_cli_common::context::Context;
 use mintmark_client::connect::{RESPONSE_BYTES_MAX, channel_options, send_request};
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::convert::bundle::bundle_to_spire;
@@ -389,42 +390,31 @@ pub async fn fetch_from_spire_server(channel: Channel) -> Result<SpireRecords, F
 
 async fn read_bundles(channel: Channel) -> Result<Vec<types::Bundle>, Failure> {
     let mut client = BundleClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut bundles = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let asked = ListFederatedBundlesRequest {
+    fetch_all(async |page_token| {
+        let call = client.list_federated_bundles(ListFederatedBundlesRequest {
             page_token,
             ..ListFederatedBundlesRequest::default()
-        };
-        let call = client.list_federated_bundles(asked);
+        });
         let page = send_request("list SPIRE's federated bundles", call).await?;
-        bundles.extend(page.bundles);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(bundles);
-        }
-    }
+        Ok((page.bundles, page.next_page_token))
+    })
+    .await
 }
 
 async fn read_relationships(
     channel: Channel,
 ) -> Result<Vec<types::FederationRelationship>, Failure> {
     let mut client = TrustDomainClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut relationships = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let asked = ListFederationRelationshipsRequest {
+    fetch_all(async |page_token| {
+        let request = ListFederationRelationshipsRequest {
             page_token,
             ..ListFederationRelationshipsRequest::default()
         };
-        let call = async { unless_unknown(client.list_federation_relationships(asked).await) };
+        let call = async { unless_unknown(client.list_federation_relationships(request).await) };
         let page = send_request("list SPIRE's federations", call).await?;
-        relationships.extend(page.federation_relationships);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(relationships);
-        }
-    }
+        Ok((page.federation_relationships, page.next_page_token))
+    })
+    .await
 }
 
 /// Treats an RPC that older SPIRE servers do not implement as an empty response.

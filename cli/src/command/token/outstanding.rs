@@ -13,6 +13,7 @@ use mintmark_cli_common::short_ids::{is_partial_id, matches_partial_id, resolve_
 use mintmark_client::approvals::send_with_approval;
 use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
@@ -48,19 +49,15 @@ fn describe(token: &wire::JoinTokenInfo, state: &str) -> Record {
 
 async fn fetch_tokens(channel: Channel) -> Result<Vec<wire::JoinTokenInfo>, Failure> {
     let mut client = ClusterClient::new(channel);
-    let (mut tokens, mut page_token) = (Vec::new(), String::new());
-    loop {
-        let asked = client.list_join_tokens(wire::ListJoinTokensRequest {
+    fetch_all(async |page_token| {
+        let call = client.list_join_tokens(wire::ListJoinTokensRequest {
             page_size: 0,
             page_token,
         });
-        let page = send_request("list the join tokens", asked).await?;
-        tokens.extend(page.tokens);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(tokens);
-        }
-    }
+        let page = send_request("list the join tokens", call).await?;
+        Ok((page.tokens, page.next_page_token))
+    })
+    .await
 }
 
 pub async fn list(channel: Channel, context: &Context) -> Result<(), Failure> {
