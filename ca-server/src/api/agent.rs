@@ -248,23 +248,18 @@ impl AgentService {
         mut after: Option<SpiffeId>,
         mut take: impl FnMut(&[&AttestedNode]) -> bool,
     ) {
-        let mut turn = self.guard.acquire_query_slot(caller).await;
         loop {
-            let mut step = |state: &State| {
+            let step = |state: &State| {
                 let (found, next) = permit
                     .view(state)
                     .next_agents(after.as_ref(), AGENTS_PER_SCAN_STEP);
                 (take(&found), next)
             };
-            let (goes_on, next) = self
-                .guard
-                .consensus
-                .read(|state| turn.run_timed(|| step(state)));
+            let (goes_on, next) = self.guard.scan_step(caller, step).await;
             after = next;
             if !goes_on || after.is_none() {
                 return;
             }
-            tokio::task::yield_now().await;
         }
     }
 

@@ -236,23 +236,18 @@ impl EntryService {
         mut after: Option<EntryId>,
         mut take: impl FnMut(&State, &[&RegistrationEntry]) -> bool,
     ) {
-        let mut slot = self.0.acquire_query_slot(caller).await;
         loop {
-            let mut step = |state: &State| {
+            let step = |state: &State| {
                 let view = permit.view(state);
                 let filter = filter.clone().with_current_agent_ids(&view);
                 let (found, next) = filter.next_matches(&view, after.as_ref());
                 (take(state, &found), next)
             };
-            let (goes_on, next) = self
-                .0
-                .consensus
-                .read(|state| slot.run_timed(|| step(state)));
+            let (goes_on, next) = self.0.scan_step(caller, step).await;
             after = next;
             if !goes_on || after.is_none() {
                 return;
             }
-            tokio::task::yield_now().await;
         }
     }
 

@@ -6,9 +6,9 @@
 //! caller can starve writes, regardless of query rate or state size, and occasional queries are not delayed.
 //!
 //! Two further limits are shared by all callers. State copies, which block commands the longest, go through a single
-//! queue with the same cooldown. Searches, which consist of many short reads, may skip their cooldown until a small
-//! shared allowance is exhausted. A command waits for at most one of these reads, because the lock blocks new readers
-//! while a writer is waiting.
+//! queue with the same cooldown. Searches and listings, which consist of many short reads, may skip their cooldown until
+//! a small shared allowance is exhausted. A command waits for at most one of these reads, because the lock blocks new
+//! readers while a writer is waiting.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -17,6 +17,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1::{AgentSight, Status};
 use mintmark_proto::spire::agent::ListAgentsRequest;
 use mintmark_proto::spire::agent::agent_client::AgentClient;
+use mintmark_proto::spire::types::AgentMask;
 use tonic::transport::Channel;
 
 use crate::finding::{Finding, Severity};
@@ -99,7 +100,11 @@ async fn fetch_agents(
         let asked = ListAgentsRequest {
             page_size: PAGE_SIZE,
             page_token,
-            ..ListAgentsRequest::default()
+            filter: None,
+            output_mask: Some(AgentMask {
+                banned: true,
+                ..AgentMask::default()
+            }),
         };
         // A local read also works without a quorum.
         let asked = Consistency::Local
