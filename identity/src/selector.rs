@@ -104,6 +104,12 @@ impl Selector {
         self.parts().1
     }
 
+    /// Returns the selector as `kind:value`.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     fn parts(&self) -> (&str, &str) {
         self.0.split_once(':').unwrap_or_default()
     }

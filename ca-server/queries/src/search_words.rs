@@ -1,7 +1,5 @@
 //! Case-insensitive keyword search in entries, agents and other records.
 
-use std::fmt::Write as _;
-
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::state::v1::AttestedNode;
@@ -37,9 +35,8 @@ impl SearchWords {
             push_lines(text, &ids);
             push_lines(text, &[entry.id.as_str(), &entry.hint]);
             push_lines(text, &entry.dns_names);
-            // Writing to a string cannot fail.
             for selector in &entry.selectors {
-                let _ = writeln!(text, "{selector}");
+                push_lines(text, &[selector.as_str()]);
             }
             for domain in &entry.federates_with {
                 push_lines(text, &[domain.as_str()]);
@@ -66,7 +63,7 @@ impl SearchWords {
             push_lines(text, &[&agent.agent_id, &agent.host]);
             push_lines(text, &[&agent.attestation_type, &agent.agent_version]);
             for selector in &agent.selectors {
-                let _ = writeln!(text, "{}:{}", selector.kind, selector.value);
+                text.extend([&selector.kind, ":", &selector.value, "\n"]);
             }
             for name in node_names() {
                 push_lines(text, &[name.as_str()]);
@@ -82,7 +79,10 @@ impl SearchWords {
         let text = &mut self.buffer;
         text.clear();
         write(text);
-        *text = text.to_lowercase();
+        match text.is_ascii() {
+            true => text.make_ascii_lowercase(),
+            false => *text = text.to_lowercase(),
+        }
         self.words.iter().all(|word| text.contains(word.as_str()))
     }
 }

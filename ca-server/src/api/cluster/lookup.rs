@@ -317,7 +317,10 @@ mod tests {
         let first = vec![
             entry("e1", "/shop/web"),
             entry("e3", "/shop/api"),
-            entry("e2", "/shop/api"),
+            Entry {
+                hint: "Zürich".to_owned(),
+                ..entry("e2", "/shop/api")
+            },
         ];
         // The same identity with other selectors, and more entries than one step looks at.
         let others = (0..RECORDS_PER_SCAN_STEP)
@@ -331,6 +334,7 @@ mod tests {
         assert_eq!(all("SHOP").await, ("e2 e3 e1".into(), String::new()));
         assert_eq!(all("shop unix:path:/opt/e3").await.0, "e3");
         assert_eq!(all("shop other").await.0, "");
+        assert_eq!(all("ZÜRICH").await.0, "e2");
 
         let (page, token) = find(&service, "shop", 2, "").await;
         assert_eq!(page, "e2 e3");
