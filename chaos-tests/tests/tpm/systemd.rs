@@ -21,6 +21,12 @@ use zbus::{Connection, Message, MessageStream, ObjectPath, Variant};
 
 use crate::site::{PATIENCE, Site, assert_fails, stdout};
 
+/// Podman does not start without its network backend, which Debian's package only recommends.
+const NETAVARK: Tool = Tool {
+    file: "podman/netavark",
+    package: "netavark",
+};
+
 /// Installs a program from the Debian package of the same name.
 fn install(package: &'static str) -> Result<(), String> {
     let file = package;
@@ -165,7 +171,8 @@ fn a_real_systemd_identifies_services_on_a_node_that_joined_with_its_tpm() {
     let tools = match current_uid() {
         0 => ["podman", "runc", "dbus-daemon"]
             .into_iter()
-            .try_for_each(install),
+            .try_for_each(install)
+            .and_then(|()| install_missing(&[NETAVARK])),
         _ => Err("a container with systemd needs root".to_owned()),
     };
     if available_or_skip("a real systemd", tools).is_none() {
