@@ -60,7 +60,8 @@ impl TpmError {
             }
             Self::Rejected(_, code) => match code.base() {
                 TpmRcBase::ObjectMemory | TpmRcBase::SessionMemory | TpmRcBase::SessionHandles => {
-                    "use /dev/tpmrm0, or free the handles that other programs left with `tpm2_flushcontext -t -l`"
+                    // With both flags in one call, tpm2-tools 5.4 fails if there are objects as well as sessions.
+                    "use /dev/tpmrm0, or free the handles that other programs left with `tpm2_flushcontext -t && tpm2_flushcontext -l`"
                 }
                 TpmRcBase::Hierarchy => "enable the endorsement hierarchy in the firmware settings",
                 _ => "try again; `tpm2_rc_decode CODE` explains the code",

@@ -5,7 +5,11 @@ use std::process::Output;
 use chaos_tests::counterparts::{Counterpart, isolated};
 
 use crate::site::{assert_fails, mintmark, stdout};
-use crate::swtpm::Swtpm;
+use crate::swtpm::{FLUSH_HANDLES, Swtpm};
+
+/// `TPM2_StartAuthSession` for an unbound, unsalted policy session with SHA-256.
+const START_SESSION: &str =
+    "80010000002b0000017640000007400000070010111111111111111111111111111111110000010010000b";
 
 fn ek(tpm: &Swtpm, flags: &str) -> Output {
     let line = format!("tpm ek --device {} {flags}", tpm.socket());
@@ -69,10 +73,14 @@ fn an_unusable_device_is_explained() {
         assert!(denied.contains("SupplementaryGroups=tss"), "{denied}");
 
         tpm.shell("for n in 1 2; do tpm2_createprimary -G ecc -c $n.ctx; done");
-        assert_fails(&ek(&tpm, ""), &["OBJECT_MEMORY", "tpm2_flushcontext -t -l"]);
+        // `tpm2_startauthsession` would save its session instead of leaving it loaded.
+        std::fs::write(tpm.file("command"), hex::decode(START_SESSION).unwrap()).unwrap();
+        tpm.shell("tpm2_send <command >response");
+        assert_ne!(tpm.shell("tpm2_getcap handles-loaded-session"), "");
+        assert_fails(&ek(&tpm, ""), &["OBJECT_MEMORY", FLUSH_HANDLES]);
         let loaded = tpm.shell("tpm2_getcap handles-transient");
         assert_eq!(loaded.lines().count(), 2, "only the other program's");
-        tpm.shell("tpm2_flushcontext -t -l");
+        tpm.flush_handles();
         stdout(&ek(&tpm, ""));
 
         tpm.shell("tpm2_hierarchycontrol -C p ehEnable clear");

@@ -32,7 +32,7 @@ fn site(keys: &str) -> Site {
 fn join(site: &mut Site, tpm: &Swtpm, key_type: &str) -> String {
     let hash = tpm.hash(key_type);
     site.json(&format!("tpm create {hash} --name db"));
-    site.start_fresh_agent(&tpm.socket(), &format!("key_type = {key_type:?}"));
+    site.start_fresh_agent(tpm, &format!("key_type = {key_type:?}"));
     site.wait_until_served("/db", true);
     hash
 }
@@ -48,7 +48,7 @@ fn a_node_joins_once_enrolled_and_again_after_losing_its_disk() {
         assert_fails(&site.run("tpm create db"), &["MM-3801", "mintmark tpm ek"]);
         for key_type in ["rsa-2048", "ec-p256", "ec-p384"] {
             let (hash, keys) = (tpm.hash(key_type), format!("key_type = {key_type:?}"));
-            site.start_fresh_agent(&tpm.socket(), &keys);
+            site.start_fresh_agent(&tpm, &keys);
             site.wait_for_log(&format!("mintmark tpm create {hash}"));
             let created = site.json(&format!("tpm create {hash} --name db"));
             assert_eq!(created[0]["agent_id"], agent_id(&hash));
@@ -58,8 +58,9 @@ fn a_node_joins_once_enrolled_and_again_after_losing_its_disk() {
             let first = site.json(&show);
             let selectors = first["selectors"].as_array().unwrap();
             assert!(selectors.contains(&json!(format!("tpm:pub_hash:{hash}"))));
+            tpm.assert_clean();
 
-            site.start_fresh_agent(&tpm.socket(), &keys);
+            site.start_fresh_agent(&tpm, &keys);
             site.wait_until_served("/db", true);
             assert_ne!(site.json(&show)["serial"], first["serial"]);
             tpm.assert_clean();
@@ -77,7 +78,7 @@ fn a_running_agent_attests_again_after_its_tpm_was_unavailable_and_reset() {
         site.json(&format!("tpm create {hash} --name db"));
         let password = tpm.file("password");
         let keys = format!("key_type = 'ec-p384'\nendorsement_password_file = {password:?}");
-        site.start_fresh_agent(&tpm.socket(), &keys);
+        site.start_fresh_agent(&tpm, &keys);
         site.wait_until_served("/db", true);
         tpm.power_off();
         assert_fails(&site.run("doctor"), &["cannot be opened"]);
@@ -109,7 +110,7 @@ fn a_deletion_ends_access_and_a_ban_outlasts_disk_and_enrolment() {
         site.json(&format!("tpm delete {}", &hash[..12]));
         let created = site.json(&format!("tpm create {hash} --name db"));
         assert_eq!(created[0]["state"], "banned");
-        site.start_fresh_agent(&tpm.socket(), "");
+        site.start_fresh_agent(&tpm, "");
         site.wait_for_log("banned");
         site.wait_until_served("/db", false);
     });
@@ -122,7 +123,7 @@ fn with_manufacturers_configured_a_node_needs_a_certificate_and_an_enrolment() {
         let bundle = tpm.file("manufacturers.pem");
         let mut site = site(&format!("ca_bundle_paths = [{bundle:?}]"));
         assert_fails(&site.run("doctor"), &["manufacturers.pem cannot be used"]);
-        site.start_fresh_agent(&tpm.socket(), "");
+        site.start_fresh_agent(&tpm, "");
         site.wait_for_log("cannot read attestation.tpm.ca_bundle_paths");
         tpm.shell("cp issuer.pem manufacturers.pem");
         site.wait_for_log(NOT_ENROLLED);
@@ -130,16 +131,17 @@ fn with_manufacturers_configured_a_node_needs_a_certificate_and_an_enrolment() {
         join(&mut site, &tpm, "ec-p384");
 
         site.json(&format!("tpm create {} --name db", tpm.hash("ec-p256")));
-        site.start_fresh_agent(&tpm.socket(), "key_type = 'ec-p256'");
+        site.start_fresh_agent(&tpm, "key_type = 'ec-p256'");
         site.wait_for_log("no certificate for its ec-p256");
 
         // Its CAs have the same names as the configured ones.
         site.json(&format!("tpm create {} --name db", other.hash("rsa-2048")));
-        site.start_fresh_agent(&other.socket(), "");
+        site.start_fresh_agent(&other, "");
         site.wait_for_log("not issued by a configured manufacturer CA");
 
         // As Intel does, store the intermediate in the TPM, split over several indices and padded.
         site.0.kill("agent");
+        other.flush_handles();
         other.shell(&format!(
             "(openssl x509 -in issuer.pem -outform der; head -c 100 /dev/zero) | split -b 700 -d -a 1 - part
              for n in 0 1; do
@@ -148,7 +150,7 @@ fn with_manufacturers_configured_a_node_needs_a_certificate_and_an_enrolment() {
              done
              cat swtpm-localca-rootca-cert.pem >>{bundle:?}"
         ));
-        site.start_fresh_agent(&other.socket(), "");
+        site.start_fresh_agent(&other, "");
         site.wait_until_served("/db", true);
     });
 }
@@ -181,9 +183,9 @@ fn a_restore_keeps_enrolments_and_repeats_later_deletions_and_bans() {
         assert_eq!(listed.as_array().unwrap().len(), 2, "{listed}");
         assert_eq!(site.json(&format!("tpm show {banned}"))["state"], "banned");
         assert_eq!(site.json(&format!("tpm show {kept}"))["state"], "joined");
-        site.start_fresh_agent(&tpm.socket(), "key_type = 'ec-p256'");
+        site.start_fresh_agent(&tpm, "key_type = 'ec-p256'");
         site.wait_for_log(NOT_ENROLLED);
-        site.start_fresh_agent(&tpm.socket(), "");
+        site.start_fresh_agent(&tpm, "");
         site.wait_until_served("/db", true);
     });
 }
@@ -233,7 +235,7 @@ fn a_file_of_machines_needs_one_approval_and_a_deletion_none() {
             Some(id.trim().to_owned())
         });
         let request = request.unwrap();
-        site.start_fresh_agent(&tpm.socket(), "");
+        site.start_fresh_agent(&tpm, "");
         site.wait_for_log(NOT_ENROLLED);
         let shown = approver.json(&["request", "show", &request]).to_string();
         assert!(shown.contains(&hash) && shown.contains("node-499"));

@@ -9,6 +9,8 @@ use chaos_tests::real_processes::cluster::DaemonCluster;
 use chaos_tests::real_processes::wait::wait_until;
 use serde_json::Value;
 
+use crate::swtpm::Swtpm;
+
 /// Far more than anything here takes, also on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -55,10 +57,12 @@ impl Site {
     }
 
     /// Starts the agent with an empty disk, no token, and this `[attestation.tpm]` section.
-    pub fn start_fresh_agent(&mut self, device: &str, keys: &str) {
+    pub fn start_fresh_agent(&mut self, tpm: &Swtpm, keys: &str) {
         if self.0.exit_status("agent").is_none() && self.0.is_running("agent") {
             self.0.kill("agent");
         }
+        tpm.flush_handles();
+        let device = tpm.socket();
         self.0.delete_data("agent");
         std::fs::write(self.0.directory().join("log/agent.log"), "").unwrap();
         self.0.edit_config("agent", |text| {

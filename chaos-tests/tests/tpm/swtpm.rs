@@ -17,6 +17,8 @@ printf 'create_certs_tool = %s\ncreate_certs_tool_config = %s/ca.conf\ncreate_ce
   "$(command -v swtpm_localca)" "$PWD" >setup.conf
 swtpm_setup --tpm2 --tpmstate . --config setup.conf --create-ek-cert"#;
 
+pub const FLUSH_HANDLES: &str = "tpm2_flushcontext -t && tpm2_flushcontext -l";
+
 pub struct Swtpm {
     directory: tempfile::TempDir,
     process: Option<Child>,
@@ -95,6 +97,11 @@ impl Swtpm {
         self.shell(&format!(
             "tpm2_createek -G {algorithm} -c ek.ctx -f der -u ek.der; tpm2_flushcontext -t; sha256sum ek.der | cut -c -64"
         ))
+    }
+
+    /// Frees the objects and sessions of a client that was killed. On a real machine, the kernel's resource manager does this.
+    pub fn flush_handles(&self) {
+        self.shell(FLUSH_HANDLES);
     }
 
     /// Asserts that no object or session is loaded, and that no failed authorization was counted.
