@@ -245,7 +245,7 @@ class Chart(unittest.TestCase):
         more = [*BASE, "--set", "servers.caConfigMap=roots", "--set-string", "servers.config=sign_in.callback_port = 8400"]
         rendered = helm("template", "m", CHART, *more, "--show-only", "templates/servers.yaml")
         folder, file = re.search(r"name: ca, mountPath: (\S+),", rendered)[1], re.search(r"key: ca.crt, path: ([^}]+)}", rendered)[1]
-        self.assertIn(f'"{folder}/{file}"', (DEPLOY.parent / "runtime/src/tls/system_roots.rs").read_text())
+        self.assertIn(f'"{folder}/{file}"', (DEPLOY.parent / "lib/runtime/src/tls/system_roots.rs").read_text())
         with Site() as site:
             (site.folder / "server.toml").write_text(configurations(*more)["m-server-0.toml"])
             run(MINTMARK, "config", "check", site.folder / "server.toml")

@@ -1,7 +1,7 @@
 //! Properties of the parsers of IDs, bundles, tokens, certificates and WebAuthn assertions.
 //!
 //! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
-//! `governance/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
+//! `lib/governance/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use std::time::Duration;
 

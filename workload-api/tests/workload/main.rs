@@ -1,7 +1,7 @@
 //! Tests the client library against a scripted Workload API.
 //!
 //! Tests of the SPIFFE specifications' client rules start with the rule's ID (`wle_…`, `wla_…`,
-//! `bra_…`); `identity/tests/conformance.txt` lists them all. All but one of these tests pause time
+//! `bra_…`); `lib/identity/tests/conformance.txt` lists them all. All but one of these tests pause time
 //! and reach the agent over an in-memory pipe, so a day passes in milliseconds and every delay can
 //! be measured exactly.
 #![allow(

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The files outside `identity/` that handle a CA key. `SECURITY.md` lists them for auditors.
+/// The files outside `lib/identity/` that handle a CA key. `SECURITY.md` lists them for auditors.
 const KEY_HOLDERS: [&str; 5] = [
     "ca-server/signer/src/authority/lifecycle.rs",
     "ca-server/signer/src/authority/upstream.rs",
@@ -69,7 +69,7 @@ fn names_a_ca_key(code: &str) -> bool {
 fn only_the_listed_files_name_a_ca_key() {
     let holders: BTreeSet<String> = product_sources()
         .into_iter()
-        .filter(|(path, _)| !path.starts_with("identity/"))
+        .filter(|(path, _)| !path.starts_with("lib/identity/"))
         .filter(|(_, code)| names_a_ca_key(code))
         .map(|(path, _)| path)
         .collect();

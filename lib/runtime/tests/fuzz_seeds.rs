@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-#[path = "../../fuzz/src/http2.rs"]
+#[path = "../../../fuzz/src/http2.rs"]
 mod properties;
-#[path = "../../fuzz/src/seeds.rs"]
+#[path = "../../../fuzz/src/seeds.rs"]
 mod seeds;
 
 use proptest::prelude::*;

@@ -7,7 +7,7 @@
 )]
 #![allow(clippy::indexing_slicing, reason = "tests")]
 
-#[path = "../../fuzz/src/lib.rs"]
+#[path = "../../../fuzz/src/lib.rs"]
 mod properties;
 
 use std::path::Path;
@@ -23,7 +23,7 @@ const COPIES: usize = 300;
 )]
 fn seeds(target: &str) -> Vec<(String, Vec<u8>)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/seeds")
+        .join("../../fuzz/seeds")
         .join(target);
     let seeds = std::fs::read_dir(folder).unwrap().map(|entry| {
         let path = entry.unwrap().path();

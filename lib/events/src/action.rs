@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn every_action_in_the_state_machine_is_known() {
-        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../state/src");
+        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../ca-server/state/src");
         let (mut paths, mut checked) = (vec![PathBuf::from(root)], 0);
         while let Some(path) = paths.pop() {
             if path.is_dir() {

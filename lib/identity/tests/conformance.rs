@@ -35,7 +35,7 @@ const SPECIFICATIONS: [(&str, u32, u32); 10] = [
 const DECISIONS: u32 = 30;
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn expected_ids() -> Vec<String> {
@@ -209,7 +209,7 @@ fn every_test_that_claims_a_rule_is_listed_below_it() {
                 .unwrap_or_else(|| panic!("`{test}`: there is no rule {id}"));
             assert!(
                 named.contains(&test),
-                "identity/tests/conformance.txt: {id} lacks `{test}`"
+                "lib/identity/tests/conformance.txt: {id} lacks `{test}`"
             );
         }
     }
