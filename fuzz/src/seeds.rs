@@ -12,7 +12,10 @@ use proptest::sample::Index;
 )]
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../fuzz/seeds")
+        .ancestors()
+        .map(|directory| directory.join("fuzz/seeds"))
+        .find(|seeds| seeds.is_dir())
+        .unwrap()
         .join(target);
     let files = std::fs::read_dir(folder).unwrap();
     let mut seeds: Vec<_> = files

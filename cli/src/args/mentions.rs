@@ -11,20 +11,14 @@ use super::Cli;
 use crate::kubectl::PluginCli;
 
 /// Directories and files to scan for commands.
-const SOURCES: [&str; 19] = [
+const SOURCES: [&str; 13] = [
     "benches",
     "ca-server",
     "cli",
     "client",
-    "lib/cloud/src",
-    "lib/pkcs11/src",
-    "lib/tpm/src",
-    "lib/governance/src",
+    "lib",
     "witness/src",
-    "lib/identity/src",
     "node-agent/src",
-    "lib/runtime/src",
-    "lib/tlog/src",
     "workload-api/src",
     "docs",
     "ARCHITECTURE.md",
