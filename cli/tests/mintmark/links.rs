@@ -1,5 +1,5 @@
 //! Every relative link in a Markdown file leads to a file that exists, and to a heading that it
-//! has. So do the paths of this repository that documents name.
+//! has. So do the paths of this repository that documents name. The reference tables are complete.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
@@ -45,7 +45,7 @@ fn paths(text: &str) -> impl Iterator<Item = &str> {
         is_path
             && first.is_some_and(|first| {
                 let is_crate = !first.is_empty() && root().join(first).join("Cargo.toml").exists();
-                is_crate || first == "docs"
+                is_crate || [".ci", ".github", "deploy", "docs", "lib"].contains(&first)
             })
     })
 }
@@ -125,4 +125,71 @@ fn a_link_that_leads_nowhere_is_found() {
         paths(text).collect::<Vec<_>>(),
         ["docs/g.md", "ca-server/h.rs"]
     );
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(root().join(path)).unwrap()
+}
+
+#[test]
+fn every_page_is_within_two_clicks_of_the_index() {
+    let linked = |page: &PathBuf| -> Vec<PathBuf> {
+        let text = std::fs::read_to_string(page).unwrap();
+        let files = links(&text).filter_map(|target| target.split('#').next());
+        let files = files.filter(|file| file.ends_with(".md"));
+        files
+            .filter_map(|file| page.parent()?.join(file).canonicalize().ok())
+            .collect()
+    };
+    let index = root().join("docs/README.md").canonicalize().unwrap();
+    let first = linked(&index);
+    let second: Vec<PathBuf> = first.iter().flat_map(linked).collect();
+    let mut pages = Vec::new();
+    documents(index.parent().unwrap(), &mut pages);
+    pages.retain(|page| *page != index && !first.contains(page) && !second.contains(page));
+    assert!(pages.is_empty(), "{pages:?}");
+}
+
+#[test]
+fn instructions_name_the_release_key_only_if_it_is_committed() {
+    let key = "mintmark.pub";
+    let mut pages = vec![root().join("README.md"), root().join("SECURITY.md")];
+    documents(&root().join("docs/guides"), &mut pages);
+    pages.retain(|page| std::fs::read_to_string(page).unwrap().contains(key));
+    assert!(pages.is_empty() || root().join(key).exists(), "{pages:?}");
+}
+
+#[test]
+fn every_table_of_defaults_has_the_description_in_its_last_column() {
+    let mut pages = Vec::new();
+    documents(&root().join("docs"), &mut pages);
+    let mut count = 0;
+    for page in pages {
+        let text = std::fs::read_to_string(&page).unwrap();
+        let tables = text
+            .split("\n\n")
+            .filter(|block| block.contains(" | Default | "));
+        for row in tables.flat_map(str::lines) {
+            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+            let is_complete = matches!(cells[..], ["", _, _, meaning, ""] if !meaning.is_empty());
+            assert!(is_complete, "{}: {row}", page.display());
+            count += 1;
+        }
+    }
+    assert!(count > 200, "{count} rows were found");
+}
+
+#[test]
+fn the_helm_reference_has_every_value_of_the_chart() {
+    let (page, values) = (read("docs/helm.md"), read("deploy/chart/values.yaml"));
+    let rows = page.lines().filter_map(|row| row.split('|').nth(1));
+    let listed: Vec<&str> = rows.flat_map(|cell| cell.split(['`', '.'])).collect();
+    let lines = values
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.starts_with('#'));
+    for (key, _) in lines.filter_map(|line| line.split_once(':')) {
+        // `requests` is a field of a Kubernetes type, not a value of its own.
+        assert!(key == "requests" || listed.contains(&key), "{key}");
+    }
 }
