@@ -17,7 +17,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 # The parts of the book and their contents. Each page belongs to the first part that matches.
 PARTS = {
     "": r"README\.md",
-    "Start": r"docs/(quickstart|glossary)\.md|docs/guides/first-cluster\.md",
+    "Start": r"docs/(concepts|quickstart|glossary)\.md|docs/guides/first-cluster\.md",
     "Guides": r"docs/guides/.*",
     "Runbooks": r"docs/runbooks/.*",
     "Reference": r"docs/(?!decisions|extending|testing)[^/]*|docs/(configuration|threat-model)/.*|SECURITY\.md|CHANGELOG\.md",
