@@ -21,6 +21,7 @@ mod join_tokens;
 mod kubernetes_clusters;
 mod logs;
 mod metrics;
+mod node_runbooks;
 mod non_voters;
 mod operators;
 mod partial_results;
