@@ -1,7 +1,7 @@
 //! Properties of the parsers of API requests.
 //!
 //! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
-//! `proto/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
+//! `proto/tests/proto/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_identity::bundle::Bundle;
 use mintmark_identity::clock::Timestamp;

@@ -1,7 +1,7 @@
 //! Properties of the parsers of HTTP/2 frames from local clients.
 //!
 //! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
-//! `lib/runtime/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
+//! `lib/runtime/tests/runtime/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_runtime::grpc::authority_header::{AuthorityFilter, AuthorityFilterError};
 

@@ -1,7 +1,7 @@
 //! Properties of the parsers of transparency log data.
 //!
 //! Each function is one fuzz target. It is deterministic and panics if its property does not hold.
-//! `lib/tlog/tests/fuzz_seeds.rs` runs the functions on the stored seeds.
+//! `lib/tlog/tests/tlog/fuzz_seeds.rs` runs the functions on the stored seeds.
 
 use mintmark_tlog::cosignature::WitnessKey;
 use mintmark_tlog::note::{NoteVerifier, SignedNote};

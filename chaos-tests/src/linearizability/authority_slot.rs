@@ -5,7 +5,7 @@
 //! Phases only advance. At most one authority is active, and its predecessor becomes old in the
 //! same step. Only a tainted authority that is not active can be revoked.
 //!
-//! Bundle acknowledgements, time and expiry are modelled in `tests/models/model/authority.rs`
+//! Bundle acknowledgements, time and expiry are modelled in `slow/tests/models/model/authority.rs`
 //! instead. Because of them, an activation may be refused, and an old authority may still be
 //! needed.
 //!

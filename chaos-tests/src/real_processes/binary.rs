@@ -13,13 +13,7 @@ pub fn mintmark_binary() -> &'static PathBuf {
         if let Some(path) = std::env::var_os("TESTED_BINARY") {
             return path.into();
         }
-        let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let mut cargo = cargo("build", &sources);
-        // With a test among the targets, cargo gives libraries the features that they have in
-        // `cargo test --workspace`. Alone, the binary would have every one of them built again.
-        cargo.args(["--workspace", "--bin", "mintmark", "--test", "mintmark"]);
-        cargo.args(["--profile", &own_profile()]);
-        build(&mut cargo, "mintmark")
+        workspace_binary("mintmark")
     })
 }
 
@@ -30,21 +24,34 @@ pub fn pkcs11_binary() -> &'static PathBuf {
         if std::env::var_os("TESTED_BINARY").is_some() {
             return mintmark_binary().with_file_name("mintmark-pkcs11");
         }
-        let mut cargo = cargo("build", &Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-        cargo.args([
-            "--workspace",
-            "--bin",
-            "mintmark-pkcs11",
-            "--test",
-            "mintmark",
-        ]);
-        build(cargo.args(["--profile", &own_profile()]), "mintmark-pkcs11")
+        workspace_binary("mintmark-pkcs11")
     })
+}
+
+/// Path of the simulator. Set `TESTED_SIMULATOR` to use an optimised build.
+pub fn simulator_binary() -> &'static PathBuf {
+    static BINARY: OnceLock<PathBuf> = OnceLock::new();
+    BINARY.get_or_init(|| {
+        std::env::var_os("TESTED_SIMULATOR").map_or_else(|| workspace_binary("fuzz"), PathBuf::from)
+    })
+}
+
+fn workspace_binary(name: &str) -> PathBuf {
+    let mut cargo = cargo("build", workspace_root());
+    // With a test among the targets, cargo gives libraries the features that they have in
+    // `cargo test --workspace`. Alone, the binary would have every one of them built again.
+    cargo.args(["--workspace", "--bin", name, "--test", "mintmark"]);
+    build(cargo.args(["--profile", &own_profile()]), name)
+}
+
+pub fn workspace_root() -> &'static Path {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.parent().expect("the package is in the workspace")
 }
 
 /// Path of an example of the client library, built from the present sources, in the profile of the test.
 pub fn example_binary(name: &str) -> PathBuf {
-    let mut cargo = cargo("build", &Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let mut cargo = cargo("build", workspace_root());
     // For the whole workspace, so that libraries have the same features as in the tests.
     cargo.args(["--workspace", "--example", name]);
     build(cargo.args(["--profile", &own_profile()]), name)

@@ -1,14 +1,13 @@
-//! The sources, and the patch that puts the bugs into them.
+//! The patch that injects the bugs into the sources.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-pub const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bugs/bugs.patch");
+use chaos_tests::real_processes::binary::workspace_root;
 
-/// The root of the sources.
-pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+pub fn patch_file() -> PathBuf {
+    workspace_root().join("chaos-tests/bugs/bugs.patch")
 }
 
 /// The operation to perform with the patch.
@@ -28,10 +27,12 @@ pub fn patch(tree: &Path, work: Work) -> Result<(), String> {
     let mut git = Command::new("git");
     // In a subdirectory of a checkout, git would resolve the paths from the checkout's root.
     let above = tree.parent().unwrap_or(&tree);
-    git.args(["apply", PATCH])
+    git.arg("apply")
+        .arg(patch_file())
         .env("GIT_CEILING_DIRECTORIES", above);
     let mut patch = Command::new("patch");
-    patch.args(["-p1", "--force", "--fuzz=0", "--input", PATCH]);
+    patch.args(["-p1", "--force", "--fuzz=0", "--input"]);
+    patch.arg(patch_file());
     if work == Work::Check {
         git.arg("--check");
         patch.arg("--dry-run");

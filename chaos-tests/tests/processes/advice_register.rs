@@ -1,7 +1,7 @@
 //! Every finding of `mintmark doctor`, and every error code whose next step names a command, has a test that does what is
 //! advised, or a reason why none can.
 //!
-//! `tests/advice/register.txt` has one line for each: the name of the test, or the reason in words.
+//! `slow/tests/advice/register.txt` has one line for each: the name of the test, or the reason in words.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::error_codes::{root, rows, sources, test_part};
+use crate::processes::error_codes::{root, rows, sources, test_part};
 
 /// The text in quotes at the beginning.
 fn quoted(text: &str) -> Option<&str> {
@@ -64,7 +64,7 @@ fn every_advice_is_followed_by_a_test_or_says_why_not() {
     });
     advised.extend(with_command.map(|(code, _)| code));
 
-    let register = Path::new("chaos-tests/tests/advice/register.txt");
+    let register = Path::new("chaos-tests/slow/tests/advice/register.txt");
     let register = std::fs::read_to_string(root().join(register)).unwrap();
     let lines = register.lines().map(|line| line.split_once(": ").unwrap());
     let register: BTreeMap<&str, &str> = lines.collect();

@@ -1,4 +1,4 @@
-//! The guide for applications, followed as it stands, as far as Rust and Python go. `tests/clients` has the languages
+//! The guide for applications, followed as it stands, as far as Rust and Python go. `slow/tests/clients` has the languages
 //! whose libraries have to be fetched.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]

@@ -20,7 +20,7 @@ use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::{free_address, wait};
 
-use crate::metrics;
+use crate::processes::metrics;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

@@ -12,7 +12,7 @@ use mintmark_workload_api::AllowedPeers;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::federation::{accept, is_served, workload};
+use crate::processes::federation::{accept, is_served, workload};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const DOMAIN: [&str; 2] = ["--trust-domain", "example.test"];

@@ -13,7 +13,7 @@ use chaos_tests::real_processes::machine::Machine;
 use chaos_tests::real_processes::{init_cluster, wait};
 use serde_json::{Value, json};
 
-use crate::frozen_servers::Frozen;
+use crate::processes::frozen_servers::Frozen;
 
 const VOTER: &str = "server-1";
 

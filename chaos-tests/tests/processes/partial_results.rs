@@ -13,7 +13,7 @@ use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::wait;
 use serde_json::{Value, json};
 
-use crate::federation::finding;
+use crate::processes::federation::finding;
 
 /// Runs a command that must succeed, and returns its JSON output and its stderr.
 fn run(dev: &DevCluster, line: &str) -> (Value, String) {

@@ -27,8 +27,8 @@ use chaos_tests::real_processes::setup_folder::SetupFolder;
 use chaos_tests::real_processes::{binary, free_address, wait};
 use serde_json::Value;
 
-use crate::operators::without_root;
-use crate::operators::{code, complaint};
+use crate::processes::operators::without_root;
+use crate::processes::operators::{code, complaint};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

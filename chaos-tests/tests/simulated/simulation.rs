@@ -71,7 +71,7 @@ fn digest_of(seed: u64) -> String {
     let output = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "simulation::a_history_in_a_process_of_its_own",
+            "simulated::simulation::a_history_in_a_process_of_its_own",
             "--nocapture",
         ])
         .env(ALONE, seed.to_string())

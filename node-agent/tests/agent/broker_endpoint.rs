@@ -177,7 +177,7 @@ async fn bre_15_16_bra_02_03_reflection_lists_the_published_api_and_nothing_besi
     let served = files.map(|file| decode(file).unwrap());
     let served = served.filter(|file| !file.service.is_empty());
     let published = prost_types::FileDescriptorSet::decode(descriptors::BROKER_API).unwrap();
-    // `proto/tests/wire.rs` compares it with the specification.
+    // `proto/tests/proto/wire.rs` compares it with the specification.
     assert!(
         served
             .into_iter()

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use prost_build::Config;
 use prost_types::FileDescriptorSet;
 
-use crate::services::Services;
+use super::services::Services;
 
 /// SPIRE's services. Their traits get default methods, so that unsupported calls return `Unimplemented`.
 const SPIRE: &[&str] = &[

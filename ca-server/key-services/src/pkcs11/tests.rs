@@ -1,4 +1,4 @@
-//! The protection of the PIN, with a script as the helper. `chaos-tests/tests/key_services` uses SoftHSM.
+//! The protection of the PIN, with a script as the helper. `chaos-tests/slow/tests/key_services` uses SoftHSM.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use mintmark_identity::key_manager::{KeyAlgorithm, SigningKey};

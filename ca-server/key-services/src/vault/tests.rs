@@ -1,4 +1,4 @@
-//! The client and the transit backend against fakes. `chaos-tests/tests/key_services` uses real servers.
+//! The client and the transit backend against fakes. `chaos-tests/slow/tests/key_services` uses real servers.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::path::Path;

@@ -9,7 +9,7 @@ use chaos_tests::real_processes::{binary, wait};
 use serde_json::{Value, json};
 
 use super::settings::{answer, mintmark};
-use crate::operators::{PATIENCE, code, complaint};
+use crate::processes::operators::{PATIENCE, code, complaint};
 
 /// Prepares a user who can list every agent but cannot delete one. Returns the path of their API key.
 fn invite_developer(dev: &DevCluster, user: &RemoteUser) -> String {

@@ -3,7 +3,7 @@
 
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 
-use crate::operators::{code, complaint, refused};
+use crate::processes::operators::{code, complaint, refused};
 
 /// Rounds of making an entry through one server and looking for it through the others.
 const ROUNDS: usize = 12;

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::operators::{PATIENCE, code, complaint, contents, without_root};
+use crate::processes::operators::{PATIENCE, code, complaint, contents, without_root};
 
 fn dev_in(directory: &Path, flags: &[&str]) -> Output {
     Command::new(binary::mintmark_binary())

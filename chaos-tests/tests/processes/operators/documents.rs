@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use chaos_tests::real_processes::dev::send_signal;
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::operators::{PATIENCE, without_root};
+use crate::processes::operators::{PATIENCE, without_root};
 
 /// Lines that are not run.
 const STOOD_IN: [&str; 6] = [

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::operators::{PATIENCE, complaint, endpoints_uid};
+use crate::processes::operators::{PATIENCE, complaint, endpoints_uid};
 
 /// More than gRPC's clients take by default in one answer: 400 entries of 60 names with 190 letters each.
 #[test]

@@ -4,7 +4,7 @@
 use chaos_tests::real_processes::dev::DevCluster;
 use serde_json::Value;
 
-use crate::operators::{code, complaint};
+use crate::processes::operators::{code, complaint};
 
 fn printed(dev: &DevCluster, command: &[&str], format: &str) -> String {
     let output = dev.run(&[command, &["-o", format]].concat());
@@ -140,7 +140,7 @@ fn the_end_of_the_log_is_as_long_as_asked() {
         .unwrap();
     let status = chaos_tests::real_processes::wait::wait_until(
         "a new leaf",
-        crate::operators::PATIENCE,
+        crate::processes::operators::PATIENCE,
         || {
             dev.json(&["token", "generate"]);
             next.try_wait().unwrap()

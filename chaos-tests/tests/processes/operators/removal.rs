@@ -3,7 +3,7 @@
 use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::wait;
 
-use crate::operators::{PATIENCE, code, refused};
+use crate::processes::operators::{PATIENCE, code, refused};
 
 /// Node ids of the servers that vote, as one of them says.
 fn voters(dev: &DevCluster) -> Vec<u64> {

@@ -9,7 +9,7 @@ use chaos_tests::real_processes::dev::{DevCluster, send_signal};
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
 
-use crate::operators::refused;
+use crate::processes::operators::refused;
 
 /// Agents spread their part over ten seconds, and a new leader takes its time.
 const PATIENCE: Duration = Duration::from_secs(120);

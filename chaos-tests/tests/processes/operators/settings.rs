@@ -8,7 +8,7 @@ use chaos_tests::real_processes::{binary, wait};
 use serde_json::{Value, json};
 
 use super::starting::{set, stopped};
-use crate::operators::{PATIENCE, code, complaint};
+use crate::processes::operators::{PATIENCE, code, complaint};
 
 /// Runs a command against the first server of a directory, of which nothing else may run.
 pub fn mintmark(directory: &Path, arguments: &[&str]) -> Output {

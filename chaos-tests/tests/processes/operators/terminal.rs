@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use chaos_tests::real_processes::{binary, wait};
 
-use crate::operators::{PATIENCE, code, complaint};
+use crate::processes::operators::{PATIENCE, code, complaint};
 
 /// `mintmark dev` at a terminal of its own (script(1)), and whose temporary files are ours to see.
 struct Terminal {

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use chaos_tests::real_processes::daemon::Daemon;
 use chaos_tests::real_processes::{binary, free_address, wait};
 
-use crate::operators::{PATIENCE, code, complaint, contents};
+use crate::processes::operators::{PATIENCE, code, complaint, contents};
 
 const NAME: &str = "server-1";
 const VARIABLE: &str = "MINTMARK_TEST_PASSPHRASE";

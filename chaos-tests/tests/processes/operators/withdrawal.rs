@@ -8,7 +8,7 @@ use chaos_tests::real_processes::dev::DevCluster;
 use chaos_tests::real_processes::wait;
 use serde_json::Value;
 
-use crate::operators::{PATIENCE, code, complaint, refused};
+use crate::processes::operators::{PATIENCE, code, complaint, refused};
 
 fn listed(dev: &DevCluster, id: &str) -> Value {
     let all = dev.json(&["authority", "list"]);

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use chaos_tests::real_processes::binary;
 
 use super::refused;
-use crate::operators::{code, complaint};
+use crate::processes::operators::{code, complaint};
 
 fn mintmark(arguments: &[&str], file: &Path) -> Output {
     Command::new(binary::mintmark_binary())

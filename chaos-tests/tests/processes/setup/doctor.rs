@@ -8,7 +8,7 @@ use chaos_tests::real_processes::{binary, wait};
 use serde_json::Value;
 
 use super::{PATIENCE, SetupFolder, refused, text};
-use crate::operators::{code, complaint, without_root};
+use crate::processes::operators::{code, complaint, without_root};
 
 /// Returns the findings for the daemons in a directory.
 pub fn findings(site: &SetupFolder, name: &str) -> Vec<Value> {

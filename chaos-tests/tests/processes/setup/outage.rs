@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::doctor::{finding, findings, follow};
 use super::{PATIENCE, SetupFolder, refused, text};
-use crate::operators::{code, complaint};
+use crate::processes::operators::{code, complaint};
 
 const SERVERS: [&str; 3] = ["a", "b", "c"];
 

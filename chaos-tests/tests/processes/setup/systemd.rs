@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use chaos_tests::real_processes::binary;
 
-use crate::operators::{code, complaint};
+use crate::processes::operators::{code, complaint};
 
 /// Creates the machine in `$1` with the binary `$2`, and sets up a server and an agent.
 const MACHINE: &str = r#"

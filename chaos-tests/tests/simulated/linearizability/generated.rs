@@ -6,8 +6,8 @@ use chaos_tests::linearizability::register::Register;
 use chaos_tests::linearizability::{EffectWindow, SequentialModel};
 use proptest::prelude::*;
 
-use crate::linearizability::permutations::explainable;
-use crate::linearizability::product::Workload;
+use crate::simulated::linearizability::permutations::explainable;
+use crate::simulated::linearizability::product::Workload;
 
 /// Between the instants at which two calls take effect.
 const STEP: u64 = 100;
@@ -209,12 +209,15 @@ macro_rules! generated {
 }
 
 generated!(register, Register);
-generated!(entry, crate::linearizability::product::entry());
-generated!(agent, crate::linearizability::product::agent());
-generated!(join_token, crate::linearizability::product::join_token());
+generated!(entry, crate::simulated::linearizability::product::entry());
+generated!(agent, crate::simulated::linearizability::product::agent());
+generated!(
+    join_token,
+    crate::simulated::linearizability::product::join_token()
+);
 generated!(
     authority_slot,
-    crate::linearizability::product::authority_slot()
+    crate::simulated::linearizability::product::authority_slot()
 );
 
 /// Of histories with one changed answer, some must be violations and some not: otherwise the
@@ -244,15 +247,21 @@ fn changed_answers_are_sometimes_right_and_sometimes_wrong() {
     }
     for (name, (right, wrong)) in [
         ("register", counts(&Register)),
-        ("entry", counts(&crate::linearizability::product::entry())),
-        ("agent", counts(&crate::linearizability::product::agent())),
+        (
+            "entry",
+            counts(&crate::simulated::linearizability::product::entry()),
+        ),
+        (
+            "agent",
+            counts(&crate::simulated::linearizability::product::agent()),
+        ),
         (
             "join token",
-            counts(&crate::linearizability::product::join_token()),
+            counts(&crate::simulated::linearizability::product::join_token()),
         ),
         (
             "authority slot",
-            counts(&crate::linearizability::product::authority_slot()),
+            counts(&crate::simulated::linearizability::product::authority_slot()),
         ),
     ] {
         assert!(

@@ -14,7 +14,7 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History as TodcHistory};
 use todc_utils::specifications::Specification;
 
-use crate::linearizability::generated::{execute, falsify, made};
+use crate::simulated::linearizability::generated::{execute, falsify, made};
 
 /// The register in todc's words: an operation carries its answer.
 struct Todc;

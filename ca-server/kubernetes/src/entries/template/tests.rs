@@ -1,4 +1,4 @@
-//! Examples. `chaos-tests/tests/spire/templates.rs` compares generated templates with Go's results.
+//! Examples. `chaos-tests/slow/tests/spire/templates.rs` compares generated templates with Go's results.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use serde_json::json;

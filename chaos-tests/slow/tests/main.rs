@@ -1,0 +1,25 @@
+//! Tests that take long or need third-party programs, with one module per suite.
+//!
+//! `.ci/kubernetes` runs `kube_apiserver`, and `.ci/full` runs the others.
+
+mod advice;
+mod aws;
+mod browser;
+mod clients;
+mod envoy;
+mod faults;
+mod federated_clients;
+mod find_bugs;
+mod google_azure;
+mod joins;
+mod key_services;
+mod kills;
+mod kube_apiserver;
+mod models;
+mod pinned_seeds;
+mod recovery;
+mod servers;
+mod spire;
+mod tpm;
+mod unseal;
+mod upstreams;

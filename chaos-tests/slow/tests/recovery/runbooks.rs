@@ -1,0 +1,426 @@
+//! The runbooks are followed to the letter, each in the situation that it is for.
+//!
+//! A machine is a directory with the files that `mintmark init` wrote. `On **ca2**` selects the
+//! machine, `systemctl` starts and stops its server, and `mintmark init --join …` is replaced by
+//! the line that the last token command printed. Paths and addresses are mapped to those of the
+//! cluster. All other lines run in a shell.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "tests"
+)]
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use chaos_tests::real_processes::cluster::{DaemonCluster, DaemonEnvironment, WAIT_MAX};
+use chaos_tests::real_processes::guide::indented_lines;
+use chaos_tests::real_processes::{binary, free_address, init_cluster, wait};
+use serde_json::Value;
+
+const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
+
+/// A line of a runbook, and the machines that it is for.
+struct Line {
+    machines: Vec<usize>,
+    text: String,
+}
+
+/// Returns the code lines of a runbook. A trailing backslash continues a line.
+fn lines(name: &str) -> Vec<Line> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/runbooks");
+    let page = std::fs::read_to_string(path.join(name)).unwrap();
+    let (mut machines, mut lines) = (Vec::new(), Vec::new());
+    for line in page.lines() {
+        if let Some(code) = line.strip_prefix("       ") {
+            let (machines, text) = (machines.clone(), code.trim().to_owned());
+            lines.push(Line { machines, text });
+        } else if line.contains("On **ca") {
+            let named = line.split("**ca").skip(1);
+            machines = named.map(|rest| rest[..1].parse().unwrap()).collect();
+        }
+    }
+    assert!(lines.len() > 1, "{name} has commands");
+    lines
+}
+
+/// An operator who follows a runbook.
+struct Operator {
+    cluster: DaemonCluster,
+    /// The output of the last token command.
+    invitation: String,
+    /// The values of the runbook's placeholders in this scenario.
+    stands_for: BTreeMap<String, String>,
+}
+
+impl Operator {
+    fn new() -> Self {
+        Self {
+            cluster: init_cluster::start_cluster(&SERVERS),
+            invitation: String::new(),
+            stands_for: BTreeMap::new(),
+        }
+    }
+
+    fn config(&self, server: &str) -> PathBuf {
+        init_cluster::machine_folder(&self.cluster, server).join("server.toml")
+    }
+
+    /// One of the things that a server keeps.
+    fn path(&self, name: &str, server: &str) -> PathBuf {
+        let state = init_cluster::machine_folder(&self.cluster, server).join("server");
+        state.join(name)
+    }
+
+    /// Substitutes this server's values into `text`.
+    fn meant(&self, text: &str, server: &str) -> String {
+        let own = [
+            ("/etc/mintmark/server.toml", self.config(server)),
+            ("/var/lib/mintmark/data", self.path("data", server)),
+            ("/var/lib/mintmark/keys", self.path("keys", server)),
+        ];
+        let text = own.iter().fold(text.to_owned(), |text, (from, to)| {
+            text.replace(from, to.to_str().unwrap())
+        });
+        let all = self.stands_for.iter();
+        all.fold(text, |text, (from, to)| text.replace(from, to))
+    }
+
+    /// Follows a runbook to its end.
+    fn follow(&mut self, name: &str) {
+        for line in lines(name) {
+            for machine in &line.machines {
+                let server = format!("server-{machine}");
+                self.does(&line.text, &server);
+            }
+        }
+    }
+
+    fn does(&mut self, text: &str, server: &str) {
+        if text.starts_with("mintmark init --join") {
+            init_cluster::run_join_line(&self.cluster, server, &self.invitation);
+            return self.starts(server);
+        }
+        if text.starts_with("mintmark init") {
+            let line = "mintmark init --trust-domain site.test";
+            return init_cluster::run_join_line(&self.cluster, server, line);
+        }
+        match text.strip_prefix("systemctl ") {
+            Some("start mintmark-server" | "enable --now mintmark-server") => self.starts(server),
+            Some("stop mintmark-server") => self.stops(server),
+            Some("restart mintmark-server") => {
+                self.stops(server);
+                self.cluster.start(server);
+            }
+            Some(other) => panic!("systemctl {other} is not known here"),
+            None => self.types(text, server),
+        }
+    }
+
+    fn starts(&mut self, server: &str) {
+        // The server may have started with its machine, or may have exited.
+        if !self.cluster.is_running(server) {
+            self.cluster.exit_status(server);
+            self.cluster.start(server);
+        }
+    }
+
+    fn stops(&mut self, server: &str) {
+        if self.cluster.is_running(server) {
+            self.cluster.kill(server);
+        }
+    }
+
+    /// Retries a command until a server responds. A server may have just started, or may not have
+    /// noticed a recent fix yet.
+    fn types(&mut self, text: &str, server: &str) {
+        let text = self.meant(text, server);
+        let output = wait::wait_until(&text, WAIT_MAX, || {
+            let output = self.shell(&text, server);
+            let is_late = matches!(output.status.code(), Some(5 | 8));
+            (!is_late).then_some(output)
+        });
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{text}: {said}");
+        if text.starts_with("mintmark token server") {
+            self.invitation = init_cluster::join_line(&self.cluster, server);
+        }
+    }
+
+    fn shell(&self, text: &str, server: &str) -> Output {
+        let own = binary::mintmark_binary()
+            .parent()
+            .unwrap()
+            .display()
+            .to_string();
+        let path = format!("{own}:{}", std::env::var("PATH").unwrap());
+        Command::new("sh")
+            .args(["-ec", text])
+            .current_dir(self.cluster.directory())
+            .env("PATH", path)
+            .env("MINTMARK_SERVER_SOCKET", self.path("admin.sock", server))
+            .output()
+            .unwrap()
+    }
+
+    /// Waits until so many members vote, all of them answer, and the workload is served.
+    fn ends_well(&mut self, server: &str, voters: usize) {
+        wait::wait_until("all members answer", WAIT_MAX, || {
+            let status = self
+                .cluster
+                .run_json_on(Some(server), &["cluster", "status"])?;
+            let members = status["members"].as_array()?;
+            let good = |one: &&Value| one["voter"] == true && one["silent"] == false;
+            (members.len() == voters && members.iter().filter(good).count() == voters).then_some(())
+        });
+        self.cluster.wait_until_issuing(Some(server));
+        assert!(self.cluster.is_running("agent"));
+    }
+}
+
+/// Prints the tail of each server's log when a test fails.
+impl Drop for Operator {
+    #[expect(clippy::print_stderr, reason = "for whoever reads why a test failed")]
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for server in SERVERS {
+            let log = self.cluster.log_of(server);
+            let last = log.lines().rev().take(12).collect::<Vec<_>>();
+            let last: Vec<_> = last.into_iter().rev().collect();
+            eprintln!("{server}:\n{}", last.join("\n"));
+        }
+    }
+}
+
+#[test]
+fn a_server_is_replaced() {
+    let mut operator = Operator::new();
+    operator.follow("replace-a-server.md");
+    operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_lost_disk_is_replaced() {
+    let mut operator = Operator::new();
+    operator.cluster.kill("server-3");
+    std::fs::remove_dir_all(operator.path("data", "server-3")).unwrap();
+    operator.follow("lost-disk.md");
+    operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_lost_majority_is_given_up() {
+    let mut operator = Operator::new();
+    for server in ["server-1", "server-3"] {
+        operator.cluster.kill(server);
+    }
+    operator.follow("lost-majority.md");
+    operator.ends_well("server-2", 1);
+}
+
+#[test]
+fn servers_that_were_given_up_and_return_are_found_by_both_sides_and_join_again() {
+    let mut operator = Operator::new();
+    for server in ["server-1", "server-3"] {
+        operator.cluster.kill(server);
+    }
+    operator.follow("lost-majority.md");
+    operator.ends_well("server-2", 1);
+    for server in ["server-1", "server-3"] {
+        operator.cluster.start(server);
+    }
+    for (server, stop) in [
+        ("server-1", "stop the server #"),
+        ("server-2", "stop the server on server-"),
+    ] {
+        let findings = wait::wait_until("both sides tell", WAIT_MAX, || {
+            let output = operator.shell("mintmark doctor --fail-on critical -o json", server);
+            let findings: Vec<Value> = serde_json::from_slice(&output.stdout).ok()?;
+            let is_told = findings.iter().any(|one| one["id"] == "split");
+            is_told.then_some(findings)
+        });
+        let fixes = findings.iter().filter_map(|one| one["fix"].as_str());
+        let fixes: Vec<&str> = fixes.collect();
+        assert!(fixes.iter().any(|fix| fix.starts_with(stop)), "{fixes:?}");
+        let worse = fixes.iter().find(|fix| fix.contains("cluster remove"));
+        assert_eq!(worse, None, "{server}");
+        assert!(operator.cluster.log_of(server).contains("two clusters"));
+    }
+    operator.follow("split-cluster.md");
+    operator.ends_well("server-2", 3);
+}
+
+/// Makes a backup, and learns the pin that belongs to it.
+fn backs_up(operator: &mut Operator) {
+    for line in [
+        "mintmark backup keygen backup-key.txt",
+        "mintmark backup create cluster.age --recipient $(grep -o 'age1.*' backup-key.txt)",
+    ] {
+        operator.types(line, "server-1");
+    }
+    let status = operator
+        .cluster
+        .run_json_until_success(None, &["cluster", "status"]);
+    let pin = status["trust_domain_key_pin"].as_str().unwrap().to_owned();
+    operator.stands_for.insert("PIN".to_owned(), pin);
+}
+
+#[test]
+fn a_mistaken_deletion_is_undone() {
+    let mut operator = Operator::new();
+    let entry = operator.cluster.create_own_entry(None).unwrap();
+    operator.cluster.wait_until_entry_served(&entry);
+    backs_up(&mut operator);
+    operator.cluster.delete_entry(&entry);
+    let lines = indented_lines("docs/guides/backup.md", "Undo a mistaken deletion");
+    assert_eq!(lines.len(), 3, "{lines:?}");
+    for line in lines {
+        operator.types(&line, "server-1");
+    }
+    operator.cluster.wait_until_entry_served(&entry);
+    operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_cluster_is_restored() {
+    let mut operator = Operator::new();
+    backs_up(&mut operator);
+    operator.types(
+        "mintmark audit tail --from 0 -o json >copy.jsonl",
+        "server-1",
+    );
+    for server in SERVERS {
+        operator.cluster.kill(server);
+    }
+    // The copy of the log is one that lay on another machine.
+    operator
+        .stands_for
+        .insert("audit.jsonl".to_owned(), "copy.jsonl".to_owned());
+    operator.follow("restore.md");
+    operator.ends_well("server-1", 1);
+}
+
+#[test]
+fn all_servers_move() {
+    let mut operator = Operator::new();
+    let servers = operator.cluster.endpoints().servers.clone();
+    let ip = |address: &str| address.rsplit_once(':').unwrap().0.to_owned();
+    for (number, server) in (1..).zip(&servers) {
+        let new = ip(&free_address::free_address().to_string());
+        let all = &mut operator.stands_for;
+        if number == 1 {
+            all.insert("OLD_ADDRESS_OF_CA1".to_owned(), ip(&server.api));
+            all.insert("NEW_ADDRESS_OF_CA1".to_owned(), new.clone());
+        }
+        all.insert(format!("OLD_ADDRESS of {number}"), ip(&server.api));
+        all.insert(format!("NEW_ADDRESS of {number}"), new);
+    }
+    for line in lines("new-addresses.md") {
+        for machine in line.machines {
+            let server = format!("server-{machine}");
+            let own = ["OLD", "NEW"].iter().fold(line.text.clone(), |text, age| {
+                let address = format!("{age}_ADDRESS");
+                text.replace(&format!("{address}:"), &format!("{address} of {machine}:"))
+            });
+            operator.does(&own, &server);
+        }
+    }
+    operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_full_disk_gets_room() {
+    let mut operator = Operator::new();
+    operator.cluster.kill("server-3");
+    let largest = |folder: &Path| {
+        let files = std::fs::read_dir(folder.join("raft")).unwrap();
+        files
+            .map(|file| file.unwrap().metadata().unwrap().len())
+            .max()
+            .unwrap()
+    };
+    // In units of 512 bytes; a write beyond it fails, as on a disk without room.
+    let limit = largest(&operator.path("data", "server-3")) / 512 + 64;
+    let wrapper = [
+        "sh",
+        "-c",
+        &format!("trap '' XFSZ; ulimit -f {limit}; exec \"$@\""),
+        "sh",
+    ];
+    operator.cluster.set_environment(
+        "server-3",
+        DaemonEnvironment {
+            wrapper: wrapper.map(str::to_owned).to_vec(),
+            ..DaemonEnvironment::default()
+        },
+    );
+    operator.cluster.start("server-3");
+    operator
+        .cluster
+        .wait_until_daemon_ends("server-3", |cluster| {
+            let _ = cluster.try_append_log_entry(Some("server-1"));
+        });
+    operator
+        .cluster
+        .set_environment("server-3", DaemonEnvironment::default());
+    operator.follow("full-disk.md");
+    operator.ends_well("server-1", 3);
+}
+
+#[test]
+fn a_machine_restarts() {
+    let mut operator = Operator::new();
+    operator.follow("maintenance.md");
+    operator.ends_well("server-3", 3);
+}
+
+#[test]
+fn a_cluster_gets_new_keys_after_a_compromise() {
+    let mut operator = Operator::new();
+    let status = |operator: &Operator| {
+        let status = operator
+            .cluster
+            .run_json_on(Some("server-1"), &["cluster", "status"]);
+        status.unwrap()
+    };
+    let active = |operator: &Operator| -> Vec<String> {
+        let listed = operator
+            .cluster
+            .run_json_on(Some("server-1"), &["authority", "list"])
+            .unwrap();
+        let all = listed.as_array().unwrap();
+        let usable = all
+            .iter()
+            .filter(|one| one["state"] == "active" || one["state"] == "old");
+        usable
+            .map(|one| one["id"].as_str().unwrap().to_owned())
+            .collect()
+    };
+    let before = status(&operator);
+    let known = active(&operator);
+    assert_eq!(known.len(), 2);
+    operator.follow("compromise.md");
+    wait::wait_until("the trust-domain key is replaced", WAIT_MAX, || {
+        let now = status(&operator);
+        let is_new = now["trust_domain_key_pin"] != before["trust_domain_key_pin"];
+        (is_new && now["trust_domain_key_outdated"] == false).then_some(())
+    });
+    assert!(active(&operator).iter().all(|one| !known.contains(one)));
+    // The certificates are on disk too.
+    for server in ["server-2", "server-1"] {
+        operator.stops(server);
+        operator.cluster.start(server);
+        operator.ends_well(server, 2);
+    }
+    // The agent's configuration pins the old key, which is reported as outdated.
+    assert_eq!(
+        status(&operator)["outdated_pins"].as_array().unwrap().len(),
+        1
+    );
+}

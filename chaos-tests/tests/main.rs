@@ -1,0 +1,8 @@
+//! The tests of whole clusters that `cargo test` runs. The slow ones are in the package `slow-tests`.
+
+mod bugs;
+mod fuzz_seeds;
+mod kubernetes;
+mod node_certificates;
+mod processes;
+mod simulated;

@@ -1,0 +1,142 @@
+//! Who is let in where others have authorities below the same root.
+
+use std::sync::Arc;
+
+use mintmark_identity::clock::ManualClock;
+use mintmark_identity::cluster_trust::ClusterAuthorities;
+use mintmark_identity::key_manager::SigningKey;
+use mintmark_identity::svid::x509::{Usage, VerifiedX509Svid, X509SvidError};
+use mintmark_identity::tls::{Authorizer, ClusterAuthoritiesPolicy, tls_client_config};
+use rustls::{CertificateError, Error};
+
+use crate::x509::handshake::{any_server, handshake};
+use crate::x509::pki::*;
+
+const ANN: &str = "spiffe://example.org/admins/ann";
+
+/// A root with two authorities below it: the cluster's, and one that others have.
+struct World {
+    root: Authority,
+    ours: (Forge, SigningKey),
+    theirs: (Forge, SigningKey),
+    leaf_key: SigningKey,
+}
+
+impl World {
+    fn new() -> Self {
+        let below = |name: &str| {
+            let key = p256();
+            let identifier = tlv(der::Tag::OctetString, &[name.as_bytes()]);
+            let authority = Forge::ca(name, &key);
+            (
+                authority.with(extension("2.5.29.14", false, &identifier)),
+                key,
+            )
+        };
+        Self {
+            root: Authority::new("example.org", false),
+            ours: below("ours"),
+            theirs: below("theirs"),
+            leaf_key: p256(),
+        }
+    }
+
+    /// Returns a chain for Ann, signed by an intermediate authority.
+    fn svid(&self, (authority, key): &(Forge, SigningKey)) -> [Vec<u8>; 2] {
+        let leaf = Forge::leaf(ANN, &self.leaf_key).sign(&authority.subject, key);
+        [leaf, authority.sign_by(&self.root)]
+    }
+
+    fn trust(&self, own: &[u8]) -> ClusterAuthorities {
+        ClusterAuthorities::new(Arc::new(self.root.bundle()), [own])
+    }
+}
+
+fn verify(
+    trust: &ClusterAuthorities,
+    certificates: &[Vec<u8>],
+) -> Result<VerifiedX509Svid, X509SvidError> {
+    let certificates: Vec<&[u8]> = certificates.iter().map(Vec::as_slice).collect();
+    trust.verify(&chain(&certificates), NOW, Usage::Client)
+}
+
+#[test]
+fn another_authority_below_the_same_root_lets_nobody_in() {
+    let world = World::new();
+    let (ours, theirs) = (world.svid(&world.ours), world.svid(&world.theirs));
+    let trust = world.trust(&ours[1]);
+    assert_eq!(verify(&trust, &ours).unwrap().spiffe_id.as_str(), ANN);
+    let refused = verify(&trust, &theirs);
+    assert!(matches!(
+        refused,
+        Err(X509SvidError::ForeignAuthority { .. })
+    ));
+    // A verifier without the list trusts the root, as workloads do.
+    let unlisted = ClusterAuthorities::trusting_whole_bundle(Arc::new(world.root.bundle()));
+    assert!(verify(&unlisted, &theirs).is_ok());
+    assert!(verify(&world.trust(b"another"), &ours).is_err());
+}
+
+#[test]
+fn a_name_and_a_key_identifier_can_be_copied_and_do_not_help() {
+    let world = World::new();
+    let ours = world.svid(&world.ours);
+    let (_, key) = &world.theirs;
+    let copied = Forge {
+        spki: key.spki_der().to_vec(),
+        ..world.ours.0.clone()
+    };
+    let leaf = Forge::leaf(ANN, &world.leaf_key).sign(&copied.subject, key);
+    let forged = [leaf, copied.sign_by(&world.root)];
+    // Our authority is added to the chain, so that it might be mistaken for the issuer.
+    let all = [forged[0].clone(), ours[1].clone(), forged[1].clone()];
+    for forged in [&forged[..], &all] {
+        let refused = verify(&world.trust(&ours[1]), forged);
+        assert!(refused.is_err(), "{refused:?}");
+    }
+}
+
+#[test]
+fn an_authority_below_our_own_lets_nobody_in_either() {
+    let world = World::new();
+    let ours = world.svid(&world.ours);
+    let key = p256();
+    let downstream = Forge::ca("downstream", &key);
+    let leaf = Forge::leaf(ANN, &world.leaf_key).sign(&downstream.subject, &key);
+    let signed = downstream.sign(&world.ours.0.subject, &world.ours.1);
+    let refused = verify(&world.trust(&ours[1]), &[leaf, signed, ours[1].clone()]);
+    assert!(matches!(
+        refused,
+        Err(X509SvidError::ForeignAuthority { .. })
+    ));
+}
+
+#[test]
+fn without_an_upstream_the_authority_stands_in_the_bundle_itself() {
+    for hybrid in [false, true] {
+        let authority = Authority::new("example.org", hybrid);
+        let key = p256();
+        let leaf = [authority.issue("/admins/ann", &key)];
+        let trust = |own: &[u8]| ClusterAuthorities::new(Arc::new(authority.bundle()), [own]);
+        let own = authority.certificate.certificate_der();
+        assert_eq!(verify(&trust(own), &leaf).unwrap().hybrid, hybrid);
+        assert!(verify(&trust(b"another"), &leaf).is_err());
+    }
+}
+
+#[test]
+fn a_server_with_a_certificate_of_another_authority_is_a_stranger() {
+    let world = World::new();
+    let (ours, theirs) = (world.svid(&world.ours), world.svid(&world.theirs));
+    let trust = Arc::new(world.trust(&ours[1]));
+    let peers = ClusterAuthoritiesPolicy {
+        trust: Arc::new(trust),
+        authorizer: Authorizer::any(),
+    };
+    let client = tls_client_config(Arc::new(ManualClock::new(NOW)), peers).unwrap();
+    let server = |[leaf, above]: &[Vec<u8>; 2]| any_server(&chain(&[leaf, above]), &world.leaf_key);
+    handshake(client.clone(), server(&ours)).unwrap();
+    let refused = handshake(client, server(&theirs)).err();
+    let stranger = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+    assert_eq!(refused, Some(stranger));
+}
