@@ -4,9 +4,7 @@
 //! [`RunningServer`] owns all running components. Dropping it does not stop the server; call
 //! [`RunningServer::shutdown`] to stop request handling, jobs and consensus.
 
-pub(crate) mod approval_gate;
 mod assemble;
-pub(crate) mod components;
 pub(crate) mod create_cluster;
 mod detection;
 pub mod error;
@@ -27,6 +25,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mintmark_api::cluster::removal;
+use mintmark_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
 use mintmark_consensus::{Consensus, RaftFault};
 use mintmark_fanout::PushStreams;
@@ -48,10 +48,8 @@ use self::peer_tls::PeerTls;
 pub use self::process::{load_file, parse_config, run_with_config_file};
 use self::server_pod::{ServerPod, discover_join_config};
 use self::startup::ServerStartup;
-use crate::cluster::removal;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
-use crate::metrics::Metrics;
 
 /// Time allowed for running requests at shutdown.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(5);

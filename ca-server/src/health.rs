@@ -5,12 +5,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mintmark_api::health::{clock_offset_ms, clock_state_name, with_current_figures};
+use mintmark_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
-use mintmark_consensus::{ClockState, Consensus};
+use mintmark_consensus::Consensus;
 use mintmark_events::forecast;
-use mintmark_fanout::{PushStreams, is_stale};
+use mintmark_fanout::PushStreams;
 use mintmark_identity::clock::Timestamp;
-use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Replication, Trouble};
+use mintmark_proto::mintmark::cluster::v1::{AuditGrowth, Health, Trouble};
 use mintmark_runtime::host::Host;
 use mintmark_runtime::job_failures::JobFailures;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
@@ -19,7 +21,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::limit_monitor::LimitMonitor;
-use crate::metrics::Metrics;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -124,47 +125,4 @@ pub fn audit_disk_full_at(consensus: &Consensus, now: Timestamp) -> i64 {
     let left = growth.and_then(|growth| forecast::time_until_full(&growth, free, retention));
 
     left.map_or(0, |left| now.saturating_add(left).unix_secs())
-}
-
-/// Refreshes the rapidly changing values in the report.
-#[must_use]
-pub fn with_current_figures(consensus: &Consensus, health: Health) -> Health {
-    let links = consensus.link_statistics();
-    let replication = links.replication_lag.iter().map(|(node, lag)| Replication {
-        node_id: *node,
-        round_trip_us: links.round_trips.get(node).copied().map(micros),
-        lag_entries: Some(*lag),
-    });
-    Health {
-        sync_latency_us: links.log_sync_latency.map(micros),
-        replication: replication.collect(),
-        stale: is_stale(consensus.time_since_quorum()),
-        missing_audit_events: consensus.missing_leaf_count(),
-        lost_audit_events: consensus.lost_leaf_count(),
-        ..health
-    }
-}
-
-/// Converts a duration to microseconds for the wire.
-#[must_use]
-pub fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-#[must_use]
-pub const fn clock_state_name(clock: ClockState) -> &'static str {
-    match clock {
-        ClockState::Unknown => "unknown",
-        ClockState::Good(_) => "good",
-        ClockState::Skewed(_) => "skewed",
-    }
-}
-
-/// Returns how far the clock is ahead, or 0 if unknown.
-#[must_use]
-pub const fn clock_offset_ms(clock: ClockState) -> i64 {
-    match clock {
-        ClockState::Unknown => 0,
-        ClockState::Good(offset) | ClockState::Skewed(offset) => offset.0,
-    }
 }

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mintmark_api::metrics::Metrics;
+use mintmark_api::request_limits::RequestLimit;
 use mintmark_proto::mintmark::cluster::v1::Trouble;
 use tokio::time::Instant;
 
 use crate::config::limits;
-use crate::metrics::Metrics;
-use crate::request_limits::RequestLimit;
 
 /// How long an exceeded limit continues to be reported, and the minimum interval between warnings about the same limit.
 const REPORT_PERIOD: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! The in-memory server that unit tests use, and tests of the crate as a whole.
+//! Tests that span the server and its API.
 
-pub(crate) mod fixture;
 mod module_cycles;
+mod removal;

@@ -8,6 +8,11 @@ use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use mintmark_access::site_policy::{CURRENT_EXECUTABLE_PATH, PolicyEvaluator};
+use mintmark_api::cluster::format;
+use mintmark_api::{
+    Components, GuardedApprovals, ServerResources, ServiceSettings, StatusReader, build_routes,
+    prune_terminated_agents,
+};
 use mintmark_audit::committed::CommittedLog;
 use mintmark_audit::{AuditLog, checkpoint, web, witnesses};
 use mintmark_backup::schedule::run_scheduled_backups;
@@ -28,8 +33,6 @@ use mintmark_signer::authority::upstream::watch::watch_upstream;
 use mintmark_signer::kek::KekError;
 use tokio::sync::mpsc;
 
-use super::approval_gate::GuardedApprovals;
-use super::components::{Components, ServerResources, ServiceSettings};
 use super::error::StartError;
 use super::gauges::GaugeSampler;
 use super::identity_files::IdentityFiles;
@@ -40,12 +43,9 @@ use super::peer_credentials::update_peer_credentials;
 use super::peer_tls::PeerTls;
 use super::startup::ServerStartup;
 use super::{RunningServer, detection, jobs, kek, sinks};
-use crate::api::agent::pruning::prune_terminated_agents;
-use crate::api::cluster::status::StatusReader;
-use crate::api::routes::build_routes;
 use crate::cluster::other_epochs::watch_for_other_epochs;
+use crate::cluster::reconcile;
 use crate::cluster::surplus_servers::ServerPodReconciler;
-use crate::cluster::{format, reconcile};
 use crate::config::{Config, ListenConfig};
 use crate::health::HealthReporter;
 use crate::openid::spawn_openid_listener;

@@ -5,13 +5,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use mintmark_api::Components;
 use mintmark_audit::detection::{DETECTION_PERIOD, DetectionJob};
 use mintmark_events::detection::builtin::read_rules;
 use mintmark_runtime::job_failures::ServerJob;
 use mintmark_runtime::task::Tasks;
 use mintmark_runtime::task::periodic::{LoopWaker, PeriodicSchedule};
-
-use super::components::Components;
 
 /// Starts the job, with custom rules from `folder`.
 pub fn start_detection(server: &Components, folder: Option<&Path>, tasks: &Tasks) {

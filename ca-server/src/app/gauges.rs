@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mintmark_api::cluster::witnesses;
+use mintmark_api::health::OtherEpochs;
+use mintmark_api::metrics::{GaugeReadings, Metrics};
 use mintmark_audit::AuditLog;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_fanout::PushStreams;
@@ -17,10 +20,7 @@ use mintmark_signer::authority::rotation::AuthorityRotation;
 use mintmark_state::{FederatedTrustDomain, authority_kind_name};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::other_epochs::OtherEpochs;
-use crate::cluster::witnesses;
 use crate::health::audit_disk_full_at;
-use crate::metrics::{GaugeReadings, Metrics};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 

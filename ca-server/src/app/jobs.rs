@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mintmark_api::check_accepted;
+use mintmark_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::clock::Clock;
 use mintmark_proto::mintmark::raft::v1::{Actor, AdmitServer, RecordSvidPrefix, command};
@@ -21,10 +23,8 @@ use mintmark_state::{DEFAULT_SVID_PREFIX, FORMAT_GUARDS, ISSUANCE_CLOCK_SKEW_MAX
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::settings::ConfigDrift;
+use crate::cluster::config_drift::ConfigDrift;
 use crate::config::Config;
-use crate::metrics::Metrics;
-use crate::request::check_accepted;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a server stays ready without contact with a quorum.
@@ -329,7 +329,7 @@ mod tests {
     use mintmark_proto::mintmark::raft::v1::RaiseFormat;
 
     use super::*;
-    use crate::tests::fixture::TestServer;
+    use mintmark_api::testing::TestServer;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use axum::Router;
 use mintmark_access::own_svid::OwnSvid;
+use mintmark_api::API_REQUEST_BYTES_MAX;
+use mintmark_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::svid::x509::VerificationPolicy;
 use mintmark_identity::tls::{Authorizer, BundleTrustPolicy, ClientAuth, server_config};
@@ -25,10 +27,8 @@ use tonic::service::Routes;
 
 use super::error::StartError;
 use super::own_svid_renewal::CurrentBundle;
-use crate::api::routes::API_REQUEST_BYTES_MAX;
 use crate::config::Config;
 use crate::config::limits::{CONNECTIONS, ListenerLimits};
-use crate::metrics::Metrics;
 
 /// Maximum connection age, which rebalances agents across servers.
 const CONNECTION_AGE: Duration = Duration::from_secs(30 * 60);

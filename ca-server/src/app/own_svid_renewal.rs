@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mintmark_access::own_svid::OwnSvid;
+use mintmark_api::metrics::Metrics;
 use mintmark_consensus::Consensus;
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
@@ -25,7 +26,6 @@ use rustls_pki_types::CertificateDer;
 use tokio_util::sync::CancellationToken;
 
 use super::identity_files::PeerKey;
-use crate::metrics::Metrics;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff limits, kept short. Nothing can be issued until the next authority is active, and agents may stop trusting

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mintmark_api::cluster::removal::wait_until_server_removed;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_consensus::Consensus;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -27,7 +28,6 @@ use tokio::time::Instant;
 use super::delete_former_membership;
 use super::error::StartError;
 use crate::cluster::join::{JoinTarget, fetch_epoch_and_bundle_sequence};
-use crate::cluster::removal::wait_until_server_removed;
 use crate::config::checked::JoinSecret;
 use crate::config::{Config, JoinConfig};
 
@@ -256,7 +256,7 @@ mod tests {
     use mintmark_runtime::testing::MemoryHost;
 
     use super::*;
-    use crate::tests::fixture::START_TIME;
+    use mintmark_api::testing::START_TIME;
 
     #[test]
     fn a_restored_cluster_does_not_make_the_servers_of_before_delete_anything() {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mintmark_api::Components;
 use mintmark_audit::sink::AuditSink;
 use mintmark_audit::sink::coordinator::{ClusterSinkCoordinator, SinkCoordinator};
 use mintmark_audit::sink::file::FileSink;
@@ -13,7 +14,6 @@ use mintmark_audit::sink::view::{IdHidingSecret, SinkRecordFormatter};
 use mintmark_identity::tls::SvidSource;
 use mintmark_runtime::task::Tasks;
 
-use super::components::Components;
 use crate::config::Config;
 use crate::config::sinks::{SinkConfig, SinkTarget};
 

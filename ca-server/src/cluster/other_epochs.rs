@@ -8,10 +8,10 @@
 //! alarm. The job only reports the split; an operator must resolve it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mintmark_api::health::OtherEpochs;
 use mintmark_consensus::Consensus;
 use mintmark_identity::statement::TrustDomainKeyPin;
 use mintmark_identity::trust_domain::TrustDomain;
@@ -29,21 +29,6 @@ use super::join::{self, JoinTarget};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout of each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The servers that were found running in another epoch. Clones share the list.
-#[derive(Debug, Clone, Default)]
-pub struct OtherEpochs(Arc<Mutex<Vec<OtherPart>>>);
-
-impl OtherEpochs {
-    #[must_use]
-    pub fn servers(&self) -> Vec<OtherPart> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<OtherPart>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Probes for other epochs until `stop` is cancelled.
 pub async fn watch_for_other_epochs(
@@ -64,7 +49,7 @@ pub async fn watch_for_other_epochs(
         let (certain, new): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|one| suspected.contains(one));
         suspected = [&*certain, &new].concat();
-        let known = std::mem::replace(&mut *other_epochs.lock(), certain.clone());
+        let known = other_epochs.replace(certain.clone());
         for part in certain.iter().filter(|part| !known.contains(part)) {
             warn_of_other_part(part, search.epoch);
         }

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mintmark_access::proposer::Proposer;
+use mintmark_api::RequestGuard;
+use mintmark_api::cluster::removal::remove_server;
 use mintmark_attestation::server_pod::{count_replicas, pod_ordinal};
 use mintmark_kubernetes::settings::{ServerPodSettings, TRUST_DOMAIN_KEY_FIELD};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
@@ -18,9 +20,6 @@ use mintmark_state::State;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
-
-use crate::cluster::removal::remove_server;
-use crate::request::RequestGuard;
 
 /// How often the replica count is checked. Terminating pods wait for their removal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use mintmark_api::SignInSettings;
+pub use mintmark_api::cluster::settings::check_issuer;
 use mintmark_attestation::registry::AttestationSettings;
 use mintmark_attestation::server_pod::ServerPodVerifier;
 use mintmark_audit::web::ServedTiles;
@@ -57,8 +59,6 @@ const BACKUP_EVERY: Duration = Duration::from_secs(3600);
 const BACKUP_EVERY_MIN: Duration = Duration::from_secs(10);
 /// Default number of backups to keep.
 const BACKUPS_KEPT: usize = 48;
-/// Maximum length of `iss`, which is in every token.
-const ISSUER_MAX: usize = 512;
 
 /// A validated server configuration.
 #[derive(Debug, Clone)]
@@ -195,15 +195,6 @@ impl Config {
         let local = self.kek.clone();
         Ok(KekSettings { local, services })
     }
-}
-
-/// Sign-in settings sent to the CLI along with the identity provider.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SignInSettings {
-    /// Scopes to request, or `None` to use those that the provider supports.
-    pub scopes: Option<Vec<String>>,
-    /// Local port for the browser redirect, or 0 for any.
-    pub callback_port: u16,
 }
 
 /// Looks up an environment variable.
@@ -457,17 +448,6 @@ impl RawConfig {
 fn is_valid_name(name: &str) -> bool {
     let is_printable = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_printable)
-}
-
-/// Validates a JWT issuer.
-///
-/// # Errors
-/// Fails if the issuer is empty, is too long, or contains control characters.
-pub fn check_issuer(issuer: &str) -> Result<(), String> {
-    if issuer.is_empty() || issuer.len() > ISSUER_MAX || issuer.contains(char::is_control) {
-        return Err(format!("must be printable text of 1 to {ISSUER_MAX} bytes"));
-    }
-    Ok(())
 }
 
 fn check_sign_in(raw: &RawSignIn, faults: &mut ConfigFaultCollector) -> SignInSettings {

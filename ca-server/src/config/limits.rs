@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use mintmark_api::request_limits::{RequestLimit, RequestLimits};
 use mintmark_runtime::config::DurationText;
 use mintmark_runtime::grpc::ConnectionLimits;
 use serde::Deserialize;
 
 use super::faults::ConfigFaultCollector;
-use crate::request_limits::{RequestLimit, RequestLimits};
 
 pub const CONNECTIONS: &str = "limits.connections";
 pub const HANDSHAKES: &str = "limits.handshakes";

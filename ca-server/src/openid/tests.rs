@@ -2,13 +2,13 @@
 
 use axum::body::Body;
 use http::Request;
+use mintmark_api::testing::TestServer;
 use mintmark_proto::mintmark::raft::v1::{TaintAuthority, command};
 use mintmark_proto::mintmark::state::v1::AuthorityKind;
 use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::tests::fixture::TestServer;
 
 async fn get(server: &TestServer, path: &str) -> (StatusCode, String) {
     let router = openid_router(server.consensus.clone());

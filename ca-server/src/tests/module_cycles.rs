@@ -1,4 +1,4 @@
-//! The crate's top-level modules must not import each other in a cycle. Test code is exempt.
+//! The top-level modules of this crate, and those of the API, must not import each other in a cycle. Test code is exempt.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,10 +53,10 @@ fn cyclic(mut imports: Imports) -> Imports {
     }
 }
 
-#[test]
-fn top_level_modules_form_no_cycle() {
+/// Checks the crate in `sources`, whose module `upper` is known to import `lower`.
+fn assert_no_cycle(sources: &str, upper: &str, lower: &str) {
     let mut imports = Imports::new();
-    for child in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("src")).unwrap() {
+    for child in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(sources)).unwrap() {
         let path = child.unwrap().path();
         let module = path.file_stem().unwrap().to_str().unwrap();
         let mut code = product_code(&path);
@@ -72,11 +72,17 @@ fn top_level_modules_form_no_cycle() {
         imports.entry(module.to_owned()).or_default().extend(others);
     }
     assert!(
-        imports.get("app").unwrap().contains("api"),
+        imports.get(upper).unwrap().contains(lower),
         "the sources were not parsed"
     );
     assert_eq!(cyclic(imports.clone()), Imports::new());
 
-    imports.get_mut("metrics").unwrap().insert("app".to_owned());
-    assert!(cyclic(imports).contains_key("metrics"), "a cycle is found");
+    imports.get_mut(lower).unwrap().insert(upper.to_owned());
+    assert!(cyclic(imports).contains_key(lower), "a cycle is found");
+}
+
+#[test]
+fn top_level_modules_form_no_cycle() {
+    assert_no_cycle("src", "app", "config");
+    assert_no_cycle("api/src", "services", "request");
 }

@@ -65,7 +65,7 @@ impl State {
 
 impl ReplicatedCommand for RaiseFormat {
     fn rules(&self) -> Rules<'_> {
-        // `ca_server::cluster::format` checks that every server understands the new format.
+        // `mintmark_api::cluster::format` checks that every server understands the new format.
         Rules {
             min_format: FORMAT_FIRST,
             senders: vec![Sender::Server],

@@ -1,0 +1,210 @@
+//! Dry runs of entry changes and any accompanying changes to other objects.
+//!
+//! A dry run applies the same validation, policy and `apply()` rules as a real change, but to a copy of the state.
+
+mod other_changes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mintmark_access::proposer::Proposer;
+use mintmark_access::{Caller, Permit};
+use mintmark_governance::role::Permission;
+use mintmark_proto::convert::entry::FULL_ENTRY_MASK;
+use mintmark_proto::mintmark::cluster::v1::check_entries_response as response;
+use mintmark_proto::mintmark::cluster::v1::other_change::Stage;
+use mintmark_proto::mintmark::cluster::v1::{CheckEntriesRequest, CheckEntriesResponse};
+use mintmark_proto::mintmark::raft::v1::actor::Kind;
+use mintmark_proto::mintmark::raft::v1::command::Body;
+use mintmark_proto::mintmark::raft::v1::{
+    Actor, CreateEntries, DeleteEntries, ItemResult, Refusal, UpdateEntries,
+};
+use mintmark_proto::mintmark::state::v1::Entry;
+use mintmark_proto::spire::types;
+use mintmark_state::{FORMAT_GUARDS, State};
+use prost::Message;
+
+use self::other_changes::OtherChanges;
+use super::batch::{EntryIdSource, ItemOutcome, check_batch_size, merge, parts, sort};
+use super::{EntryService, parse_id};
+use crate::request::error::ApiError;
+use crate::request::query_limiter::QuerySlot;
+use crate::request::{RequestGuard, check_accepted};
+
+/// Maximum number of parents whose agents are returned.
+const PARENTS_MAX: usize = 64;
+
+impl EntryService {
+    /// Returns the results that the batch methods would return. `agents_of` finds the agents that would serve an entry.
+    pub(in crate::services) async fn dry_run(
+        &self,
+        caller: &Caller,
+        permit: &Permit,
+        request: &CheckEntriesRequest,
+        agents_of: impl Fn(&State, &Entry) -> Option<Vec<String>> + Send,
+    ) -> Result<CheckEntriesResponse, ApiError> {
+        let counts = [
+            request.create.len(),
+            request.update.len(),
+            request.delete.len(),
+            request.others.len(),
+        ];
+        counts.into_iter().try_for_each(check_batch_size)?;
+        let mut rehearsal = Rehearsal::new(&self.0, caller, permit).await;
+        let mut other_results = vec![response::Result::default(); request.others.len()];
+        let mut others = OtherChanges {
+            changes: &request.others,
+            results: &mut other_results,
+            caller,
+            permit,
+        };
+        Box::pin(others.try_stage(Stage::First, &[], &mut rehearsal)).await;
+        let ids = EntryIdSource {
+            now: self.0.host.clock.now(),
+            entropy: self.0.host.entropy.as_ref(),
+            idempotency_key: None,
+            prefix: "",
+        };
+        let created = request.create.iter().enumerate().map(|(position, bytes)| {
+            let entry = self.requested(permit, &decode(bytes)?, || ids.id_at(position))?;
+            Ok((&entry).into())
+        });
+        let created = created.collect();
+        let body = |entries| Body::CreateEntries(CreateEntries { entries });
+        let mut outcomes = rehearsal.try_items(created, body).await?;
+        let updated = request.update.iter();
+        let updated =
+            updated.map(|bytes| self.updated(permit, &decode(bytes)?, Some(&FULL_ENTRY_MASK)));
+        let updated = updated.collect();
+        let body = |updates| Body::UpdateEntries(UpdateEntries { updates });
+        outcomes.extend(rehearsal.try_items(updated, body).await?);
+        let accepted = Vec::from_iter(outcomes.iter().filter_map(|outcome| match outcome {
+            ItemOutcome::Decided(item) if item.refusal() == Refusal::Unspecified => {
+                item.entry.as_ref()
+            }
+            _ => None,
+        }));
+        Box::pin(others.try_stage(Stage::AfterUpdates, &accepted, &mut rehearsal)).await;
+        let deleted = request
+            .delete
+            .iter()
+            .map(|id| parse_id(id).map(|id| id.to_string()));
+        let deleted = deleted.collect();
+        let body = |ids| Body::DeleteEntries(DeleteEntries { ids });
+        let deletions = rehearsal.try_items(deleted, body).await?;
+        Box::pin(others.try_stage(Stage::Last, &[], &mut rehearsal)).await;
+
+        let by_parent: BTreeMap<_, _> = accepted
+            .into_iter()
+            .map(|entry| (&entry.parent_id, entry))
+            .collect();
+        let parents = by_parent
+            .into_iter()
+            .take(PARENTS_MAX)
+            .filter_map(|(id, entry)| {
+                let agents = rehearsal
+                    .slot
+                    .run_timed(|| agents_of(&rehearsal.state, entry))?;
+                Some(response::Parent {
+                    id: id.clone(),
+                    agents,
+                })
+            });
+        let parents = parents.collect();
+        let results = outcomes.iter().chain(&deletions).map(|outcome| {
+            let types::Status { code, message } = outcome.status();
+            response::Result { code, message }
+        });
+        Ok(CheckEntriesResponse {
+            results: results.collect(),
+            other_results,
+            parents,
+            needs_approval: rehearsal.needs_approval,
+            is_read_only: rehearsal.is_read_only,
+        })
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<types::Entry, ApiError> {
+    types::Entry::decode(bytes).map_err(|error| ApiError::invalid("entry", error))
+}
+
+struct Rehearsal<'a> {
+    guard: &'a RequestGuard,
+    /// Held for the whole dry run, to limit each caller to one copy of the state at a time.
+    slot: QuerySlot,
+    state: State,
+    proposer: Proposer,
+    needs_approval: bool,
+    is_read_only: bool,
+}
+
+impl<'a> Rehearsal<'a> {
+    async fn new(guard: &'a RequestGuard, caller: &Caller, permit: &Permit) -> Self {
+        let mut slot = guard.acquire_query_slot(caller).await;
+        let state = guard.copy_state(&mut slot).await;
+        // An auditor who is reviewing a change needs to know whether it is valid, so a permission error would not be
+        // useful.
+        let is_read_only = permit.view(&state).is_unrestricted()
+            && [Permission::RegisterTemporarily, Permission::RevokeAccess]
+                .into_iter()
+                .all(|one| permit.permitted_scopes(&state, one).is_nowhere());
+        let mut proposer = permit.proposer();
+        if is_read_only {
+            proposer.actor = Actor {
+                kind: Kind::Local.into(),
+                ..Actor::default()
+            };
+        }
+        Self {
+            guard,
+            slot,
+            state,
+            proposer,
+            needs_approval: false,
+            is_read_only,
+        }
+    }
+
+    async fn try_items<T: Message>(
+        &mut self,
+        items: Vec<Result<T, ApiError>>,
+        body: impl Fn(Vec<T>) -> Body + Send,
+    ) -> Result<Vec<ItemOutcome>, ApiError> {
+        let (acceptable, places) = sort(items);
+        let mut decided = Vec::new();
+        for part in parts(acceptable) {
+            let count = part.len();
+            match self.try_command(body(part)).await {
+                Ok(items) => {
+                    decided.extend(items.into_iter().map(Box::new).map(ItemOutcome::Decided))
+                }
+                Err(error) => {
+                    let error = Arc::new(error);
+                    decided.extend((0..count).map(|_| ItemOutcome::Failed(Arc::clone(&error))));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        merge(places, decided)
+    }
+
+    async fn try_command(&mut self, body: Body) -> Result<Vec<ItemResult>, ApiError> {
+        let judged = self
+            .guard
+            .preview_site_policy(self.proposer.clone(), &body, &self.state);
+        let actor = Box::pin(judged).await?.actor;
+        let now = self.guard.host.clock.now();
+        let is_remote = matches!(actor.kind(), Kind::Admin | Kind::Operator);
+        if is_remote && self.state.needs_guards_of_format_7(&actor, &body, now) {
+            self.guard.check_cluster_format(FORMAT_GUARDS)?;
+        }
+        let needs_approval = self.state.needs_approval(&actor, &body);
+        let result = self
+            .slot
+            .run_timed(|| self.state.rehearse(&actor, &body, now));
+        check_accepted(&result)?;
+        self.needs_approval |= needs_approval;
+        Ok(result.items)
+    }
+}
