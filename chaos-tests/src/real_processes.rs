@@ -19,6 +19,7 @@ pub mod machine;
 pub mod python;
 pub mod release;
 pub mod remote_user;
+pub mod restart;
 pub mod restore_drill;
 pub mod setup_folder;
 pub mod spire;

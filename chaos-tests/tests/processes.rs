@@ -11,7 +11,6 @@ mod daemons;
 mod dependencies;
 mod distance;
 mod error_codes;
-mod failover;
 mod federation;
 mod frozen_servers;
 mod github_jobs;

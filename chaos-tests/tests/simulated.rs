@@ -4,4 +4,3 @@ mod disk;
 mod linearizability;
 mod simulation;
 mod specifications;
-mod stampede;

@@ -135,6 +135,14 @@ fn find(fuzz: &Path, bug: &Bug) -> Option<Found> {
     })
 }
 
+/// `.ci/full` relies on this, and runs its simulations with the same binary.
+#[test]
+fn no_bug_is_active_by_default() {
+    let (fuzz, _) = executables();
+    let output = Command::new(fuzz).args(["--seed", "1"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 #[test]
 fn every_bug_is_found_by_a_property_that_forbids_it() {
     let (fuzz, _) = executables();

@@ -36,7 +36,8 @@ pub fn simulator_binary() -> &'static PathBuf {
     })
 }
 
-fn workspace_binary(name: &str) -> PathBuf {
+/// Path of a binary of the workspace. Cargo compiles nothing that `cargo test --workspace` has already built.
+pub fn workspace_binary(name: &str) -> PathBuf {
     let mut cargo = cargo("build", workspace_root());
     // With a test among the targets, cargo gives libraries the features that they have in
     // `cargo test --workspace`. Alone, the binary would have every one of them built again.
@@ -88,7 +89,7 @@ fn own_profile() -> String {
         .find(|name| *name != "deps")
         .expect("cargo builds into a folder");
     match folder.to_str() {
-        Some("debug") | None => "dev".to_owned(),
+        Some("debug") | None => "test".to_owned(),
         Some(profile) => profile.to_owned(),
     }
 }

@@ -7,15 +7,14 @@
 
 use std::process::Command;
 
+use chaos_tests::real_processes::binary::workspace_binary;
 use serde_json::{Value, json};
-
-const FLEET: &str = env!("CARGO_BIN_EXE_fleet");
 
 #[test]
 fn a_failed_scenario_is_reported_and_the_next_still_runs() {
     let directory = tempfile::tempdir().unwrap();
     let results = directory.path().join("results.json");
-    let mut command = Command::new(FLEET);
+    let mut command = Command::new(workspace_binary("fleet"));
     command.args(["run", "--scenarios", "growth,overload", "--json"]);
     command.arg(&results).arg(directory.path().join("missing"));
     assert_eq!(command.output().unwrap().status.code(), Some(1));
@@ -35,7 +34,7 @@ fn plots_are_written_only_for_sweeps_with_results() {
     let figures = json!({"agents": 1000, "server_cpu_percent": 2, "server_rss_mib": 70});
     let rows = json!([{"target": "A & B", "scenario": "idle", "figures": figures}]);
     std::fs::write(&results, rows.to_string()).unwrap();
-    let mut command = Command::new(FLEET);
+    let mut command = Command::new(workspace_binary("fleet"));
     command.arg("plot").arg(results);
     command.arg("--out").arg(directory.path());
     assert!(command.output().unwrap().status.success());

@@ -1,0 +1,48 @@
+//! The simulator's modes: without faults, with replays and with power cuts. `.ci/full` also runs hundreds of seeds.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::process::Command;
+
+use chaos_tests::real_processes::binary::simulator_binary;
+use serde_json::{Value, json};
+
+/// Asserts that the simulator finds no violation, and returns its last line of output.
+fn simulate(arguments: &[&str]) -> String {
+    let output = Command::new(simulator_binary())
+        .args(arguments)
+        .output()
+        .unwrap();
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    stdout.lines().last().unwrap_or_default().to_owned()
+}
+
+fn report(arguments: &[&str]) -> Value {
+    serde_json::from_str(&simulate(&[&["--json"], arguments].concat())).unwrap()
+}
+
+#[test]
+fn a_calm_run_holds_every_property_and_gives_everybody_an_identity() {
+    let report = report(&["--seed", "1", "--calm"]);
+    assert!(report["svids"].as_u64().unwrap() > 100, "{report}");
+    assert_eq!(report["coverage"], json!({}));
+}
+
+/// Each run needs its own process: tokio numbers tasks per process, and drops them in an order that depends on their numbers.
+#[test]
+fn one_seed_is_one_history() {
+    let digest = || {
+        report(&["--seed", "4"])["digest"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
+    assert_eq!(digest(), digest());
+}
+
+#[test]
+fn the_power_of_a_machine_goes_in_the_middle_of_what_it_does_and_every_property_holds() {
+    simulate(&["--power-cuts", "4"]);
+}
