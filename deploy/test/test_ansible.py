@@ -37,7 +37,7 @@ class Role(unittest.TestCase):
         if subprocess.run(["unshare", "-n", "-m", "true"], capture_output=True).returncode:
             self.skipTest("network namespaces are not available")
         if not OLD_RELEASE.exists():
-            self.skipTest("release 0.3 is missing: run `BUILD_OLD_RELEASES=1 cargo test --test processes upgrade`")
+            self.skipTest("release 0.3 is missing: run `.ci/full upgrades`")
         installed("ansible-playbook", "ansible-core")
         self.machines = self.enterContext(Machines("", [*SERVERS, "web1"]))
         self.folder = self.machines.folder
