@@ -9,6 +9,7 @@ pub mod entry_delta;
 pub mod explain;
 pub mod privileged_ids;
 pub mod replacement_progress;
-pub mod request_text;
 pub mod rotation;
 pub mod search_words;
+
+pub use mintmark_records::request_text;

@@ -14,6 +14,8 @@ use mintmark_identity::rotation::{
 use mintmark_identity::validity::SVID_BACKDATE;
 use mintmark_proto::mintmark::raft::v1::activate_authority::Ground;
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState, PqMode};
+use mintmark_records::authority::IMPORT_LEAD_TIME;
+pub use mintmark_records::authority::{import_due_at, is_private_key_needed};
 pub use mintmark_state::ROTATED_KINDS;
 use mintmark_state::{
     DataKeyStep, State, authority_validity, has_outdated_jwt_key_type, missing_acknowledgements,
@@ -35,10 +37,6 @@ const REPLACED_PER_SECOND: u64 = 400;
 
 /// Delay between the last scheduled replacement and the revocation, so that workloads can load their new SVIDs.
 const REVOCATION_GRACE: Duration = Duration::from_secs(5);
-
-/// How long before expiry an authority from an offline CA needs a successor, capped at a quarter of its lifetime. The
-/// lead time is long because a signing ceremony can take weeks to arrange.
-const IMPORT_LEAD_TIME: Duration = Duration::from_hours(60 * 24);
 
 /// How long to wait for acknowledgements before activating a successor that is already overdue, for example after an
 /// upstream outage.
@@ -89,13 +87,6 @@ pub enum RotationStep {
     TrustDomainKey,
 }
 
-/// Returns true if this server may still need the authority's private key.
-#[must_use]
-pub fn is_private_key_needed(authority: &Authority) -> bool {
-    use AuthorityState::{Active, Old, Prepared, Published};
-    matches!(authority.state(), Prepared | Published | Active | Old)
-}
-
 fn is_on_its_way(authority: &Authority) -> bool {
     matches!(
         authority.state(),
@@ -117,14 +108,6 @@ pub fn newest_x509_authority(state: &State) -> Option<&Authority> {
     pending_x509_authority(state)
         .or_else(|| state.active_authority(AuthorityKind::X509))
         .or_else(|| state.authorities(AuthorityKind::X509).last())
-}
-
-/// Returns when the successor of an authority from an offline CA becomes due.
-#[must_use]
-pub fn import_due_at(authority: &Authority) -> Timestamp {
-    let validity = authority_validity(authority);
-    let lead_time = IMPORT_LEAD_TIME.min(validity.lifetime() / 4);
-    validity.not_after.saturating_sub(lead_time)
 }
 
 /// Returns the authorities for which this server has yet to prove possession of the key.

@@ -10,6 +10,7 @@
 
 pub mod after_restore;
 pub mod connected_cluster;
-pub mod format;
 pub mod multimap;
 pub mod refusals;
+
+pub use mintmark_records::format;

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
+pub use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::x509pop::is_certificate_selector;
@@ -30,7 +31,9 @@ use mintmark_proto::mintmark::raft::v1::{
     acknowledge_bundle,
 };
 use mintmark_proto::mintmark::state::v1::AttestedNode;
-use sha2::{Digest as _, Sha256};
+pub(crate) use mintmark_records::join_token::{
+    JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX, join_token_hash,
+};
 
 use self::instances::instance_name;
 use self::tpm_enrolments::TPM_METHOD;
@@ -43,15 +46,6 @@ use crate::core::format::{
 };
 use crate::core::multimap::SortedMultimap;
 use crate::core::refusals::{CommandRefusal, Decision};
-
-/// The type of the selector whose value is the agent's own ID.
-pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
-
-/// The path prefix that precedes the token in the ID of a join token agent.
-pub(crate) const JOIN_TOKEN_PATH_PREFIX: &str = "/spire/agent/join_token/";
-
-/// Method name of attestation by join token.
-pub(crate) const JOIN_TOKEN_METHOD: &str = "join_token";
 
 /// How long an agent can be offline before it must attest again.
 pub const RESUME_OFFLINE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -178,12 +172,6 @@ impl AttestedAgents {
         }
         Some(node)
     }
-}
-
-/// Returns the SHA-256 hash of the token in a join token agent's path.
-pub(crate) fn join_token_hash(agent: &SpiffeId) -> Option<[u8; 32]> {
-    let token = agent.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX)?;
-    Some(Sha256::digest(token.as_bytes()).into())
 }
 
 impl State {

@@ -6,7 +6,6 @@
 pub mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod denials;
-pub mod erased;
 pub(crate) mod witnesses;
 
 use std::collections::VecDeque;
@@ -16,6 +15,9 @@ use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{Actor, Refusal};
 use mintmark_proto::mintmark::state::v1::Checkpoint;
+pub use mintmark_records::erased;
+pub(crate) use mintmark_records::leaf::commitment;
+pub use mintmark_records::leaf::{DECISION_ACCEPTED, DECISION_DENIED, LEAF_LENGTH_MAX};
 use mintmark_tlog::{Frontier, Hash, leaf_hash};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -29,9 +31,6 @@ use crate::core::refusals::{CommandRefusal, refusal_code};
 
 /// Version of the leaf format.
 const LEAF_VERSION: u32 = 1;
-
-/// Longest canonical leaf.
-pub const LEAF_LENGTH_MAX: usize = 1_023;
 
 /// Number of recent roots to retain. The tree keeps growing while a background job signs a checkpoint, and up to this
 /// many commands may be applied in the meantime.
@@ -48,11 +47,6 @@ const COMMITMENT_LENGTH: usize = "sha256:".len() + 64;
 
 /// Replaces an unused join token in a change.
 pub(crate) const WITHHELD_TOKEN: &str = "(withheld)";
-
-/// The `decision` value for an accepted action.
-pub const DECISION_ACCEPTED: &str = "accepted";
-/// The `decision` value for a denied action.
-pub const DECISION_DENIED: &str = "denied";
 
 /// The part of the Merkle log that is stored in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -224,11 +218,6 @@ pub(crate) fn actor_text(actor: &Actor) -> String {
         ActorKind::Nobody => "nobody".to_owned(),
         ActorKind::Unspecified => "unspecified".to_owned(),
     }
-}
-
-/// Returns the commitment that replaces text that is secret or too long to store in a leaf.
-pub(crate) fn commitment(text: &str) -> String {
-    format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())))
 }
 
 /// Returns the externally supplied strings in a leaf: identities, IDs, methods and selectors.

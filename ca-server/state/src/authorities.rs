@@ -33,6 +33,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{
     Authority, AuthorityKind, AuthorityRequest, AuthorityState, PqMode,
 };
+pub use mintmark_records::authority::authority_kind_name;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
@@ -542,17 +543,6 @@ pub(crate) fn authority_state_name(authority: &Authority) -> &'static str {
         AuthorityState::Old => "old",
         AuthorityState::Retired => "retired",
         AuthorityState::Revoked => "revoked",
-    }
-}
-
-/// Returns the name of an authority kind, as used in audit leaves and messages.
-#[must_use]
-pub fn authority_kind_name(kind: AuthorityKind) -> &'static str {
-    match kind {
-        AuthorityKind::Unspecified => "unspecified",
-        AuthorityKind::X509 => "x509",
-        AuthorityKind::Jwt => "jwt",
-        AuthorityKind::Wit => "wit",
     }
 }
 

@@ -24,6 +24,8 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{
     BundlePollers, EndedFederation, FederatedDomain, Snapshot,
 };
+use mintmark_records::federation::PROBLEM_MAX;
+pub use mintmark_records::federation::limit_skipped_keys;
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
@@ -43,10 +45,6 @@ const FEDERATED_BUNDLES_MAX: usize = 8 * 1024 * 1024;
 const ENDED_FEDERATIONS_MAX: usize = 1_000;
 /// Maximum length of `managed_by`.
 const MANAGER_MAX: usize = 256;
-/// Maximum length of a stored fetch error.
-const PROBLEM_MAX: usize = 300;
-/// Maximum number of skipped keys reported per bundle. The same limit applies to non-portable keys.
-const REPORTED_KEYS_MAX: usize = 8;
 
 /// A federated trust domain.
 #[derive(Debug, Clone, PartialEq)]
@@ -80,21 +78,6 @@ impl From<Bundle> for FederatedBundle {
             unportable_keys: limit_skipped_keys(&removed),
         }
     }
-}
-
-/// Truncates a report of skipped keys to the number that the state stores. If keys are omitted, the last line gives
-/// their count.
-#[must_use]
-pub fn limit_skipped_keys(skipped_keys: &[String]) -> Vec<String> {
-    let (named, omitted) = match skipped_keys.len() > REPORTED_KEYS_MAX {
-        true => skipped_keys.split_at(REPORTED_KEYS_MAX - 1),
-        false => (skipped_keys, &[][..]),
-    };
-    let more = (!omitted.is_empty()).then(|| format!("and {} more keys", omitted.len()));
-    let named = named
-        .iter()
-        .map(|key| key.chars().take(PROBLEM_MAX).collect());
-    named.chain(more).collect()
 }
 
 impl FederatedTrustDomain {

@@ -2,34 +2,78 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Command;
 
-/// Crates that only a server or an agent needs.
-const DAEMON_CRATES: [&str; 7] = [
-    "ca-server",
-    "mintmark-audit",
-    "mintmark-backup",
-    "mintmark-consensus",
-    "mintmark-daemon-commands",
-    "mintmark-signer",
-    "node-agent",
+use serde_json::Value;
+
+/// The top-level directories that the crates of each directory may depend on, besides their own, `lib` and `proto`.
+const LAYERS: [(&str, &[&str]); 10] = [
+    ("lib", &[]),
+    ("proto", &[]),
+    ("workload-api", &[]),
+    ("node-agent", &[]),
+    ("ca-server", &[]),
+    ("client", &["workload-api"]),
+    ("witness", &["client"]),
+    (
+        "cli",
+        &[
+            "workload-api",
+            "client",
+            "witness",
+            "ca-server",
+            "node-agent",
+        ],
+    ),
+    ("benches", &["workload-api", "ca-server", "node-agent"]),
+    ("chaos-tests", &["workload-api", "ca-server", "node-agent"]),
 ];
 
-/// Returns the packages in the output of `cargo tree`, without development and build dependencies.
-fn tree(arguments: &[&str]) -> BTreeSet<String> {
-    let tree = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--offline"])
-        .args(["--edges=normal", "--prefix=none", "--format={p}"])
+fn cargo(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO"))
         .args(arguments)
+        .args(["--locked", "--offline"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .unwrap();
-    let problem = String::from_utf8_lossy(&tree.stderr);
-    assert!(tree.status.success(), "{problem}");
-    let tree = String::from_utf8(tree.stdout).unwrap();
+    let problem = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{problem}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Returns the packages in the output of `cargo tree`, without development and build dependencies.
+fn tree(arguments: &[&str]) -> BTreeSet<String> {
+    let command = ["tree", "--edges=normal", "--prefix=none", "--format={p}"];
+    let tree = cargo(&[&command, arguments].concat());
     let names = tree.lines().filter_map(|line| line.split(' ').next());
     names.map(str::to_owned).collect()
+}
+
+struct Member {
+    /// The top-level directory.
+    layer: String,
+    /// Includes optional, development and build dependencies.
+    dependencies: Vec<String>,
+}
+
+fn workspace_members() -> BTreeMap<String, Member> {
+    let json = cargo(&["metadata", "--no-deps", "--format-version=1"]);
+    let metadata: Value = serde_json::from_str(&json).unwrap();
+    let root = metadata["workspace_root"].as_str().unwrap();
+    let name = |package: &Value| package["name"].as_str().unwrap().to_owned();
+    let member = |package: &Value| {
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap());
+        let layer = manifest.strip_prefix(root).unwrap().iter().next().unwrap();
+        let dependencies = package["dependencies"].as_array().unwrap();
+        Member {
+            layer: layer.to_str().unwrap().to_owned(),
+            dependencies: dependencies.iter().map(name).collect(),
+        }
+    };
+    let packages = metadata["packages"].as_array().unwrap().iter();
+    packages.map(|one| (name(one), member(one))).collect()
 }
 
 fn assert_excludes(arguments: &[&str], forbidden: &[&str]) {
@@ -69,7 +113,30 @@ fn applications_build_only_the_spiffe_types_and_the_wire_formats() {
 #[test]
 fn the_client_side_builds_without_the_daemons() {
     let portable = ["--package=mintmark", "--no-default-features"];
-    assert_excludes(&portable, &DAEMON_CRATES);
+    let members = workspace_members();
+    let server = members.iter().filter(|(_, one)| one.layer == "ca-server");
+    let mut daemons: Vec<_> = server.map(|(name, _)| name.as_str()).collect();
+    assert!(daemons.contains(&"mintmark-state"), "{daemons:?}");
+    daemons.extend(["mintmark-daemon-commands", "node-agent"]);
+    assert_excludes(&portable, &daemons);
+}
+
+#[test]
+fn crates_depend_only_on_their_own_layer_and_lower_ones() {
+    let (members, layers) = (workspace_members(), BTreeMap::from(LAYERS));
+    for (name, member) in &members {
+        let own = member.layer.as_str();
+        assert!(layers.contains_key(own), "add {own}/ to LAYERS");
+        let allowed = [&[own, "lib", "proto"], layers[own]].concat();
+        for dependency in &member.dependencies {
+            if let Some(Member { layer, .. }) = members.get(dependency) {
+                assert!(
+                    allowed.contains(&layer.as_str()),
+                    "{name} in {own}/ depends on {dependency} in {layer}/"
+                );
+            }
+        }
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
-use mintmark_state::join_token_leaf_subject;
+use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 
 use crate::context::Context;

@@ -8,7 +8,7 @@ use mintmark_proto::mintmark::raft::v1::PutFederation;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::spire::types;
-use mintmark_state::encode_action;
+use mintmark_records::action::encode_action;
 
 /// Orders a change relative to the entry changes in the same dry run.
 #[must_use]

@@ -10,7 +10,7 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
 use mintmark_proto::spire::bundle::GetBundleRequest;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
-use mintmark_state::DECISION_DENIED;
+use mintmark_records::leaf::DECISION_DENIED;
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::audit_client;
 use tonic::transport::Channel;

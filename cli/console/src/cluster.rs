@@ -19,7 +19,7 @@ use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{GetStatusRequest, ListAuthoritiesRequest, Status};
 use mintmark_proto::mintmark::federation::v1::Domain;
 use mintmark_proto::mintmark::state::v1::Authority;
-use mintmark_queries::request_text::describe_request;
+use mintmark_records::request_text::describe_request;
 use tonic::transport::Channel;
 
 use super::operator::{OperatorConnection, operator_name};

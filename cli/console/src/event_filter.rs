@@ -9,7 +9,7 @@ use mintmark_events::action::is_action_pattern;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::{OPERATOR_PREFIX, SpiffeId};
 use mintmark_proto::mintmark::audit::v1::SearchRequest;
-use mintmark_state::DECISION_DENIED;
+use mintmark_records::leaf::DECISION_DENIED;
 use mintmark_verifier::search::{CHANGE_ACTIONS, parse_serial};
 
 use super::operator::{OPERATOR_SUBJECT, OperatorNames};

@@ -16,7 +16,7 @@ use mintmark_identity::scope::Scope;
 use mintmark_identity::selector::Selector;
 use mintmark_proto::mintmark::approval::v1::{ApprovalRule, ChangeRuleRequest, GetRuleRequest};
 use mintmark_proto::mintmark::governance::v1 as wire;
-use mintmark_state::describe_rule;
+use mintmark_records::action::describe_rule;
 
 use super::grant;
 use super::grant::EndTime;

@@ -17,6 +17,7 @@ use mintmark_client::connect::{RESPONSE_BYTES_MAX, send_request};
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::print_note;
 use mintmark_client::time_format::format_unix_millis;
+use mintmark_governance::incident::NotificationDuty;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::compliance::v1 as wire;
@@ -24,7 +25,6 @@ use mintmark_proto::mintmark::compliance::v1::compliance_client::ComplianceClien
 use mintmark_proto::mintmark::state::v1::{Incident, IncidentDuty};
 use mintmark_reports::LogProver;
 use mintmark_runtime::config::DurationText;
-use mintmark_state::NotificationDuty;
 use mintmark_verifier::evidence::INCIDENT_REPORT_KIND;
 use prost::Message as _;
 use tonic::transport::Channel;

@@ -14,9 +14,6 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use mintmark_access::site_policy::{
-    PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyReview, PolicyVerdict,
-};
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::output::Record;
 use mintmark_cli_common::record;
@@ -27,13 +24,17 @@ use mintmark_client::connect::send_request;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_client::notice::{print_note, to_one_line};
 use mintmark_client::time_format::format_unix_millis;
+use mintmark_events::site_policy::{
+    PolicyEvaluator, PolicyEvent, PolicyQuery, PolicyReview, PolicyVerdict,
+};
+use mintmark_governance::approval::POLICY_BYTES_MAX;
 use mintmark_proto::mintmark::approval::v1 as wire;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
+use mintmark_records::changes::ChangeAssembler;
+use mintmark_records::format::FORMAT_NEWEST;
 use mintmark_runtime::hardening::limit_memory_and_cpu;
-use mintmark_state::changes::ChangeAssembler;
-use mintmark_state::{FORMAT_NEWEST, POLICY_BYTES_MAX};
 use mintmark_verifier::search::read_leaves_between;
 use tonic::{Code, Response};
 

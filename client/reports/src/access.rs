@@ -4,12 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use mintmark_governance::api_key::API_KEY_SELECTOR_KIND;
+use mintmark_governance::api_key::{API_KEY_SELECTOR_KIND, api_key_sign_in_selectors};
 use mintmark_governance::grant::{Grant, spiffe_id_selector};
 use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::selector::Selectors;
-use mintmark_state::api_key_sign_in_selectors;
 
 use super::document::Access;
 use super::facts::ClusterWideFacts;

@@ -8,7 +8,7 @@ use mintmark_client::failure::Failure;
 use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest, TailRequest};
-use mintmark_state::erased::LOST_LEAF_ACTION;
+use mintmark_records::erased::LOST_LEAF_ACTION;
 use mintmark_verifier::leaf::read_leaf_at;
 use mintmark_verifier::search::search_leaves;
 use mintmark_verifier::server::audit_client;

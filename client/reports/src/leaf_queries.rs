@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use mintmark_html::text::count;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_state::erased::LOST_LEAF_ACTION;
+use mintmark_records::erased::LOST_LEAF_ACTION;
 
 /// Number of most recent matches shown per query.
 const SAMPLES: usize = 3;
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn an_erased_issuance_is_still_counted() {
         let stored = prost::Message::encode_to_vec(&example("svids-issued"));
-        let erased = mintmark_state::erased::erase_leaf_content(&stored).unwrap();
+        let erased = mintmark_records::erased::erase_leaf_content(&stored).unwrap();
         let mut counts = LeafCounts::new();
         counts.observe(prost::Message::decode(erased.as_slice()).unwrap());
         let (_, found) = counts.get("svids-issued").unwrap();

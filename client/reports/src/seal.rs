@@ -83,5 +83,5 @@ pub fn leaf_subject(kind: &str, content: &str) -> String {
     let sha256 = Sha256::digest(content).to_vec();
     let kind = kind.to_owned();
     let record = mintmark_proto::mintmark::raft::v1::RecordReport { kind, sha256 };
-    mintmark_state::report_leaf_subject(&record)
+    mintmark_records::leaf::report_leaf_subject(&record)
 }

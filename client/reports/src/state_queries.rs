@@ -9,7 +9,7 @@ use mintmark_governance::role::OperatorRole;
 use mintmark_html::text::count;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::state::v1::{AuthorityState, IncidentDuty, WitnessMode};
-use mintmark_state::describe_rule;
+use mintmark_records::action::describe_rule;
 use serde::Deserialize;
 
 use super::facts::ClusterWideFacts;

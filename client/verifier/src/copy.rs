@@ -9,8 +9,8 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_client::context::ClientContext;
 use mintmark_client::failure::{Exit, Failure};
+use mintmark_records::erased::is_erased;
 use mintmark_runtime::disk::{MODE_DIRECTORY, MODE_PARENT_DIRECTORY, MODE_PUBLIC};
-use mintmark_state::erased::is_erased;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::tile::{TileId, TileLevel, encode_bundle, encode_hashes, tiles_added};
 

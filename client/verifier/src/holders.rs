@@ -6,8 +6,8 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::Failure;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_state::DECISION_DENIED;
-use mintmark_state::erased::LOST_LEAF_ACTION;
+use mintmark_records::erased::LOST_LEAF_ACTION;
+use mintmark_records::leaf::DECISION_DENIED;
 
 use crate::search::{search_leaves, search_leaves_with_notice};
 use crate::server::Client;

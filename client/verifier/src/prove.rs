@@ -9,7 +9,7 @@ use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_state::erased::{is_erased, is_lost_leaf_placeholder};
+use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder};
 use mintmark_tlog::leaf_hash;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::offline::OfflineProof;
@@ -184,7 +184,7 @@ async fn find(
 
 #[cfg(test)]
 mod tests {
-    use mintmark_state::erased::{erase_leaf_content, lost_leaf_placeholder};
+    use mintmark_records::erased::{erase_leaf_content, lost_leaf_placeholder};
     use prost::Message as _;
 
     use super::*;

@@ -4,7 +4,7 @@ use mintmark_client::connect::send_request;
 use mintmark_client::consistency::Consistency;
 use mintmark_client::failure::{Exit, Failure};
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_state::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
+use mintmark_records::erased::{is_erased, is_lost_leaf_placeholder, stored_hash};
 use mintmark_tlog::checkpoint::Checkpoint;
 use mintmark_tlog::tree::{Frontier, Hash};
 
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn erased_and_lost_leaves_are_counted() {
-        use mintmark_state::erased::{erase_leaf_content, lost_leaf_placeholder};
+        use mintmark_records::erased::{erase_leaf_content, lost_leaf_placeholder};
         let (mut rebuilt, _) = rebuilt(None);
         let erased = erase_leaf_content(&leaf(5)).unwrap();
         for placeholder in [erased, lost_leaf_placeholder(6, 0, leaf_hash(&leaf(6)))] {

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use futures_util::{StreamExt as _, stream};
 use mintmark_client::failure::{Exit, Failure};
-use mintmark_state::erased::stored_hash;
+use mintmark_records::erased::stored_hash;
 use mintmark_tlog::checked_tiles::{
     CheckedTiles, TileHashReader, TileReadError, TileReader, edge_tiles, tile_containing_node,
 };

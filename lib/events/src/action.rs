@@ -1,7 +1,7 @@
 //! Patterns that select audit events by action, such as `entry.create` or `entry.*`.
 
+use mintmark_records::changes::is_continuation;
 use mintmark_runtime::config::closest_word;
-use mintmark_state::changes::is_continuation;
 
 use crate::detection::pattern::matches_pattern;
 
@@ -96,8 +96,8 @@ mod tests {
                 );
                 continue;
             }
-            // The names of settings and of test hosts look like actions.
-            if path.ends_with("key_values.rs") || path.ends_with("testing.rs") {
+            // The names of test hosts look like actions.
+            if path.ends_with("testing.rs") {
                 continue;
             }
             let source = std::fs::read_to_string(&path).unwrap();

@@ -7,7 +7,7 @@
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::OPERATOR_PREFIX;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_state::DECISION_DENIED;
+use mintmark_records::leaf::DECISION_DENIED;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -1,4 +1,4 @@
-//! Audit events as servers and clients interpret them: JSON documents, queries and detection rules.
+//! Audit events as servers and clients interpret them: JSON documents, queries, detection rules and policy input.
 //!
 //! `mintmark_state::audit` defines their content, and `mintmark_audit` serves them.
 
@@ -12,3 +12,4 @@ pub mod detection;
 pub mod document;
 pub mod forecast;
 pub mod query;
+pub mod site_policy;

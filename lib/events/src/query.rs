@@ -4,7 +4,7 @@
 //! [`LeafQuery::matches`].
 
 use mintmark_proto::mintmark::audit::v1::{Leaf, SearchRequest};
-use mintmark_state::DECISION_DENIED;
+use mintmark_records::leaf::DECISION_DENIED;
 
 use crate::action::matches_action_pattern;
 

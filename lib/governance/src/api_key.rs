@@ -10,6 +10,7 @@ use std::time::Duration;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entropy::{Entropy, draw_bytes};
 use mintmark_identity::secret::SecretBytes;
+use mintmark_identity::selector::{Selector, Selectors};
 use sha2::{Digest as _, Sha256};
 
 use crate::operator::OperatorId;
@@ -189,6 +190,24 @@ impl FromStr for ApiKeySecret {
             secret: SecretBytes::new(bytes.to_vec()),
         })
     }
+}
+
+/// Returns the selector of a sign-in with this key.
+#[must_use]
+pub fn api_key_selector(id: &OperatorId) -> Option<Selector> {
+    Selector::new(API_KEY_SELECTOR_KIND, format!("id:{id}")).ok()
+}
+
+/// Returns the selector that is common to all API key sign-ins.
+pub fn api_key_flow_selector() -> Option<Selector> {
+    Selector::new("flow", "key").ok()
+}
+
+/// Returns all selectors produced by a sign-in with this key. The privilege model matches grants against the same set.
+#[must_use]
+pub fn api_key_sign_in_selectors(id: &OperatorId) -> Selectors {
+    let own = api_key_selector(id).into_iter();
+    own.chain(api_key_flow_selector()).collect()
 }
 
 #[cfg(test)]

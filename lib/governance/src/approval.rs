@@ -10,6 +10,9 @@ use mintmark_identity::key_manager::{KeyAlgorithm, KeyError, SigningKey};
 use mintmark_identity::random_id;
 use sha2::{Digest as _, Sha256};
 
+/// Maximum size of a policy in bytes. It must fit into an approval request.
+pub const POLICY_BYTES_MAX: usize = 24 * 1024;
+
 /// Domain separator for the action hash.
 const ACTION_CONTEXT: &[u8] = b"mintmark action v1";
 /// Domain separator for the signature. Operators use the same key for other purposes, such as TLS handshakes.

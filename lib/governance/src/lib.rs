@@ -8,6 +8,7 @@ pub mod api_key;
 pub mod approval;
 pub mod grant;
 pub mod id_token;
+pub mod incident;
 pub mod openid;
 pub mod operator;
 pub mod permitted_scopes;

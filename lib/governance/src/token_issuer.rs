@@ -6,10 +6,14 @@
 //! the replicated state.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mintmark_identity::selector::{Selector, Selectors};
 
 use crate::id_token::IdToken;
+
+/// Maximum TTL of an SVID obtained with a token. Renewing the SVID requires a new token.
+pub const EXCHANGED_SVID_TTL_MAX: Duration = Duration::from_hours(1);
 
 /// Maximum length of an issuer's name in bytes.
 pub const ISSUER_NAME_MAX: usize = 64;

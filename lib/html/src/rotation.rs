@@ -7,8 +7,9 @@ use maud::{Markup, html};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::rotation::{activation_allowed_at, successor_preparation_time};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthorityState};
-use mintmark_queries::rotation::{import_due_at, is_private_key_needed};
-use mintmark_state::{authority_kind_name, authority_validity};
+use mintmark_records::authority::{
+    authority_kind_name, authority_validity, import_due_at, is_private_key_needed,
+};
 
 use crate::chart::percent;
 use crate::components::{Tone, badge};

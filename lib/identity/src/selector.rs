@@ -9,6 +9,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+/// The type of the selector whose value is the agent's own ID.
+pub const AGENT_ID_SELECTOR: &str = "spiffe_id";
+
 /// Maximum length of a kind in bytes.
 pub const SELECTOR_KIND_BYTES_MAX: usize = 64;
 /// Maximum length of a value in bytes, which is the maximum path length on Linux.

@@ -185,13 +185,6 @@ impl ReviewedCommand for ReadmitInstance {
         }
         vec![change]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![format!(
-            "readmit instance {}: the next agent that presents its identity document joins as this machine",
-            self.instance
-        )])
-    }
 }
 
 impl ReplicatedCommand for RestoreInstance {

@@ -18,6 +18,7 @@ use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::actor::Kind as ActorKind;
 use mintmark_proto::mintmark::raft::v1::{AttestNode, CommandResult, CreateJoinToken, Refusal};
 use mintmark_proto::mintmark::state::v1::{Entry, JoinToken, Selector};
+pub use mintmark_records::leaf::join_token_leaf_subject;
 
 use crate::State;
 use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, join_token_hash};
@@ -377,10 +378,4 @@ fn alias_entry(agent: &SpiffeId, alias: &str, hash: &[u8; 32]) -> Entry {
         }],
         ..Entry::default()
     }
-}
-
-/// Returns the audit leaf subject for a join token.
-#[must_use]
-pub fn join_token_leaf_subject(hash: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(hash))
 }

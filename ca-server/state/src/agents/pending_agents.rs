@@ -7,37 +7,14 @@
 use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_identity::spiffe_id::SpiffeId;
-use mintmark_identity::trust_domain::TrustDomain;
+use mintmark_records::join_token::concealed;
+pub(crate) use mintmark_records::join_token::name_of_token;
+pub use mintmark_records::join_token::{PENDING_AGENT_PREFIX, pending_agent_id};
 
 use crate::State;
-use crate::agents::{
-    AGENT_ID_SELECTOR, JOIN_TOKEN_METHOD, JOIN_TOKEN_PATH_PREFIX, join_token_hash,
-};
+use crate::agents::{AGENT_ID_SELECTOR, JOIN_TOKEN_PATH_PREFIX};
 use crate::core::apply_context::ApplyContext;
 use crate::core::format::FORMAT_PENDING_AGENTS;
-
-/// The prefix of the token hash in the path of an agent that has not joined yet.
-pub const PENDING_AGENT_PREFIX: &str = "sha256-";
-
-/// Returns the placeholder for the ID of a join token agent. Any other ID is returned unchanged.
-#[must_use]
-pub fn pending_agent_id(id: &SpiffeId) -> SpiffeId {
-    let token = id.path().strip_prefix(JOIN_TOKEN_PATH_PREFIX);
-    let is_secret = token.is_some_and(|token| !token.starts_with(PENDING_AGENT_PREFIX));
-    let name = if is_secret { concealed(id) } else { None };
-    name.unwrap_or_else(|| id.clone())
-}
-
-/// Returns an agent's placeholder ID, or `None` if it does not use a join token.
-fn concealed(agent: &SpiffeId) -> Option<SpiffeId> {
-    name_of_token(agent.trust_domain(), &join_token_hash(agent)?)
-}
-
-/// Returns the placeholder ID of the agent for the token with this hash.
-pub(crate) fn name_of_token(domain: &TrustDomain, hash: &[u8; 32]) -> Option<SpiffeId> {
-    let name = format!("{PENDING_AGENT_PREFIX}{}", hex::encode(hash));
-    SpiffeId::agent_id(domain, JOIN_TOKEN_METHOD, &name).ok()
-}
 
 /// Maps the parent ID of an entry, and the agent IDs in its selectors.
 fn rename(entry: &mut RegistrationEntry, name: impl Fn(&SpiffeId) -> SpiffeId) {

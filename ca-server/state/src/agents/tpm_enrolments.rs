@@ -184,16 +184,6 @@ impl ReviewedCommand for CreateTpmEnrolments {
         let batch = self.enrolments.iter().take(ENROLMENT_BATCH_MAX);
         batch.map(change).collect()
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let count = self.enrolments.len();
-        let summary = format!("let the machines with these TPMs join, until deleted ({count})");
-        let lines = self.enrolments.iter().map(|one| {
-            let (hash, name) = (hex::encode(&one.ek_sha256), &one.name);
-            format!("  ek_sha256 = {hash}, name = {name:?}")
-        });
-        Some(std::iter::once(summary).chain(lines).collect())
-    }
 }
 
 impl ReplicatedCommand for DeleteTpmEnrolment {

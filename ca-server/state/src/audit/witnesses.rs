@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::EntryId;
+pub use mintmark_records::settings::witness_mode_name;
 
 use mintmark_proto::mintmark::raft::v1::{
     ChangeWitnesses, CommandResult, RecordCosignatures, Refusal,
@@ -424,16 +425,6 @@ impl State {
             MissingQuorumEffect::RefuseAll => CommandRefusal::unwitnessed(missing),
             _ => CommandRefusal::unwitnessed_and_new(missing),
         })
-    }
-}
-
-/// Returns the mode's name, as operators write it.
-#[must_use]
-pub fn witness_mode_name(mode: WitnessMode) -> &'static str {
-    match mode {
-        WitnessMode::Off => "off",
-        WitnessMode::Observe => "observe",
-        WitnessMode::Strict => "strict",
     }
 }
 

@@ -3,9 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use mintmark_identity::clock::Timestamp;
-use mintmark_identity::validity::Validity;
-use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, JwtKey, Settings};
+use mintmark_proto::mintmark::state::v1::{AuthorityKind, JwtKey, Settings};
+pub use mintmark_records::authority::authority_validity;
 
 /// The allowed lifetime of keys that sign tokens for external services. Each key is published days before it becomes
 /// active.
@@ -22,13 +21,4 @@ pub fn new_authority_lifetime(settings: &Settings, kind: AuthorityKind) -> Durat
         _ => settings.ca_ttl_seconds,
     };
     Duration::from_secs(seconds)
-}
-
-/// Returns an authority's validity period.
-#[must_use]
-pub fn authority_validity(authority: &Authority) -> Validity {
-    Validity {
-        not_before: Timestamp::from_unix_millis(authority.not_before_ms),
-        not_after: Timestamp::from_unix_millis(authority.not_after_ms),
-    }
 }

@@ -16,7 +16,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, authorities_format};
 use crate::core::refusals::{CommandRefusal, Decision};
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for PrepareAuthority {
     fn rules(&self) -> Rules<'_> {
@@ -63,11 +62,6 @@ impl ReviewedCommand for PrepareAuthority {
         let kind = self.authority.as_ref().map_or(0, |one| one.kind);
         let derived = approval::PrepareAuthority { kind };
         state.carried_out_changes(actor, Allowed::PrepareAuthority(derived))
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
     }
 }
 
@@ -196,17 +190,6 @@ impl ReviewedCommand for TaintAuthority {
         let fields = Fields::default().number("spread_seconds", self.spread_seconds);
         vec![created("authority.taint", &self.authority_id, fields)]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let spread = match self.spread_seconds {
-            0 => String::new(),
-            seconds => format!(" within {}", text::duration(seconds)),
-        };
-        Some(vec![format!(
-            "taint authority {}: it signs nothing more, and agents replace what it signed{spread}",
-            self.authority_id
-        )])
-    }
 }
 
 impl ReplicatedCommand for RevokeAuthority {
@@ -252,13 +235,6 @@ impl ReviewedCommand for RevokeAuthority {
             &self.authority_id,
             Fields::default(),
         )]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![format!(
-            "revoke authority {}: nothing that it signed is accepted any more",
-            self.authority_id
-        )])
     }
 }
 

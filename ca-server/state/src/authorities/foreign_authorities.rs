@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::svid::x509::Certificate;
-use mintmark_identity::trust_domain::TrustDomain;
 use mintmark_proto::header::IMPORT_SOURCE_MAX;
 use mintmark_proto::mintmark::raft::v1::{AppendAuthorities, CommandResult};
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityState};
+pub use mintmark_records::authority::other_trust_domain_of;
 
 use crate::State;
 use crate::authorities::check_bundle_authority;
@@ -26,19 +26,6 @@ use crate::core::refusals::{CommandRefusal, Decision};
 /// Maximum number of foreign authorities, including revoked ones. A SPIRE server has two or three, and a large
 /// installation about a hundred.
 pub const FOREIGN_AUTHORITIES_MAX: usize = 500;
-
-/// Returns the SPIFFE ID in a CA certificate if it belongs to a trust domain other than `own`. Upstream roots usually
-/// have no SPIFFE ID.
-#[must_use]
-pub fn other_trust_domain_of(certificate: &[u8], own: &TrustDomain) -> Option<String> {
-    let names = Certificate::parse(certificate).ok()?.content.names;
-    let is_other = |uri: &&str| {
-        let uri = uri.to_ascii_lowercase();
-        let rest = uri.strip_prefix("spiffe://");
-        rest.is_some_and(|rest| rest.split('/').next() != Some(own.as_str()))
-    };
-    names.uris.into_iter().find(is_other).map(str::to_owned)
-}
 
 impl Authorities {
     /// Iterates over the foreign authorities, including revoked ones.

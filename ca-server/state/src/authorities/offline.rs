@@ -13,6 +13,7 @@ use mintmark_proto::mintmark::raft::v1::{
 use mintmark_proto::mintmark::state::v1::{
     Authority, AuthorityKind, AuthorityRequest, AuthorityState, PqMode,
 };
+use mintmark_records::authority::chain_validity;
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -135,10 +136,7 @@ fn imported_authority(body: &ImportAuthority) -> Decision<Authority> {
     };
     check_new_authority(&authority)?;
     check_bundle_authority(&authority)?;
-    let mut validity = own.validity();
-    for issuer in issuers {
-        validity = validity.intersection(parse(issuer)?.validity());
-    }
+    let validity = chain_validity(&own, issuers).map_err(CommandRefusal::invalid)?;
     authority.not_before_ms = validity.not_before.unix_millis();
     authority.not_after_ms = validity.not_after.unix_millis();
     Ok(authority)
@@ -257,26 +255,5 @@ impl ReviewedCommand for ImportAuthority {
             .time("not_after", authority.not_after_ms)
             .flag("allow_exposed_key", self.allow_exposed_key);
         vec![created(IMPORT_ACTION, authority.id, fields)]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let authority = imported_authority(self).unwrap_or_default();
-        let mut lines = vec![format!(
-            "import X.509 authority {} from an offline CA: it signs until {}, and workloads trust its root",
-            authority.id,
-            Timestamp::from_unix_millis(authority.not_after_ms)
-        )];
-        for (index, der) in self.chain.iter().enumerate() {
-            let role = match index {
-                0 => "certificate",
-                _ if index.saturating_add(1) == self.chain.len() => "root",
-                _ => "intermediate",
-            };
-            lines.push(format!("{role} = sha256:{}", fingerprint(der)));
-        }
-        if self.allow_exposed_key {
-            lines.push("accept that a removed server or a backup may hold its key".to_owned());
-        }
-        Some(lines)
     }
 }

@@ -84,14 +84,4 @@ impl ReviewedCommand for MigrateKek {
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
         vec![created(ACTION, subject(self), Fields::default())]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let text = match self.to_key_services {
-            true => "seal every server's vault under the key services in its configuration",
-            false => {
-                "seal every server's vault under its local key or passphrase: key services no longer protect it"
-            }
-        };
-        Some(vec![text.to_owned()])
-    }
 }

@@ -3,7 +3,6 @@
 //! A cluster is initialised only once, and its TTLs are always consistent with each other.
 
 mod commands;
-mod key_values;
 
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ use mintmark_proto::mintmark::state::v1::{
 };
 use mintmark_tlog::note::NoteVerifier;
 
-pub use self::key_values::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 use crate::State;
 use crate::authorities::Authorities;
 use crate::authorities::authority_lifetime::JWT_KEY_LIFETIME_RANGE;
@@ -32,6 +30,9 @@ use crate::core::refusals::{
     CommandRefusal, Decision, expand_refusal_reasons, not_initialized_refusal,
 };
 use crate::governance::approvals::is_remote;
+pub use mintmark_records::settings::{
+    RETENTION_FOREVER, SettingChange, diff_settings, to_key_values,
+};
 
 /// Maximum length of a token issuer URL.
 const ISSUER_MAX: usize = 2_048;

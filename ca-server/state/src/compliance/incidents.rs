@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+pub use mintmark_governance::incident::NotificationDuty;
 use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
@@ -33,51 +34,6 @@ const FORMAT_DUTIES_AFTER_CLOSING: u32 = 7;
 /// How long a missed deadline of a closed incident stays in the metrics. Without a limit, an upgrade would raise an alert
 /// for every incident that was ever closed with an open duty.
 const CLOSED_DEADLINE_ALERT_PERIOD: Duration = Duration::from_hours(7 * 24);
-
-/// An obligation to report an incident.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NotificationDuty {
-    /// Notify the data protection authority, under article 33 of the GDPR.
-    Gdpr,
-    /// Notify the affected individuals and the department of health, under 45 CFR 164.404 and 408.
-    Hipaa,
-    /// Notify the Moroccan data protection authority. This is voluntary, as the law does not require it.
-    Cndp,
-    /// To customers, as required by contract.
-    Contract,
-}
-
-impl NotificationDuty {
-    /// All duties.
-    pub const ALL: [Self; 4] = [Self::Gdpr, Self::Hipaa, Self::Cndp, Self::Contract];
-
-    /// Returns the duty's name in commands, metrics and audit leaves.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Gdpr => "gdpr",
-            Self::Hipaa => "hipaa",
-            Self::Cndp => "cndp",
-            Self::Contract => "contract",
-        }
-    }
-
-    /// Returns the time allowed for the notification, if it is fixed.
-    #[must_use]
-    pub const fn notification_period(self) -> Option<Duration> {
-        match self {
-            Self::Gdpr | Self::Cndp => Some(Duration::from_hours(72)),
-            Self::Hipaa => Some(Duration::from_hours(60 * 24)),
-            Self::Contract => None,
-        }
-    }
-
-    /// Looks up a duty by name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|duty| duty.name() == name)
-    }
-}
 
 /// All incidents, oldest first.
 #[derive(Debug, Clone, PartialEq, Default)]

@@ -6,6 +6,7 @@
 use mintmark_governance::role::Permission;
 use mintmark_proto::mintmark::audit::v1::Leaf;
 use mintmark_proto::mintmark::raft::v1::{CommandResult, RecordReport};
+pub use mintmark_records::leaf::report_leaf_subject;
 
 use crate::State;
 use crate::core::after_restore::AfterRestore;
@@ -34,12 +35,6 @@ impl State {
         self.append_leaf(context, leaf);
         Ok(CommandResult::default())
     }
-}
-
-/// Returns the audit subject of a report, such as `report/soc2/HASH`.
-#[must_use]
-pub fn report_leaf_subject(report: &RecordReport) -> String {
-    format!("report/{}/{}", report.kind, hex::encode(&report.sha256))
 }
 
 impl ReplicatedCommand for RecordReport {

@@ -135,9 +135,6 @@ pub(crate) trait ReviewedCommand {
     /// event. The diff is passed to the site policy, approvers and the audit log. It is stored, so changing the result
     /// requires a new format.
     fn changes(&self, state: &State, actor: &Actor) -> Vec<Change>;
-
-    /// Describes every field of the command for approvers. If this returns `None`, the request cannot be approved.
-    fn approver_text(&self) -> Option<Vec<String>>;
 }
 
 macro_rules! commands {

@@ -105,11 +105,4 @@ impl ReviewedCommand for RaiseFormat {
         let subject = format!("format/{}", self.format);
         vec![created("cluster.format", subject, Fields::default())]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![format!(
-            "finish the upgrade to format {}: older servers cannot run any more",
-            self.format
-        )])
-    }
 }

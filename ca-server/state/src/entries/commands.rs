@@ -15,7 +15,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_FIRST;
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for CreateEntries {
     fn rules(&self) -> Rules<'_> {
@@ -56,10 +55,6 @@ impl ReviewedCommand for CreateEntries {
 
     fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
         state.entry_changes(actor, "entry.create", &self.entries)
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::entries("create entries", self.entries.iter()))
     }
 }
 
@@ -107,10 +102,6 @@ impl ReviewedCommand for UpdateEntries {
 
     fn changes(&self, state: &State, actor: &Actor) -> Vec<Change> {
         state.entry_changes(actor, "entry.update", updated_entries(self))
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::entries("change entries to", updated_entries(self)))
     }
 }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mintmark_governance::id_token::ID_TOKEN_LEEWAY;
+pub use mintmark_governance::token_issuer::EXCHANGED_SVID_TTL_MAX;
 use mintmark_governance::token_issuer::{ClaimRules, TokenEntryError, TokenIssuer};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::{EntryId, RegistrationEntry};
@@ -34,8 +35,6 @@ pub const TOKEN_ISSUERS_MAX: usize = 64;
 pub const SPENT_TOKENS_MAX: usize = 100_000;
 /// Maximum lifetime of an accepted token, which bounds how long it must be recorded.
 pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
-/// Maximum TTL of an SVID obtained with a token. Renewing the SVID requires a new token.
-pub const EXCHANGED_SVID_TTL_MAX: Duration = Duration::from_hours(1);
 /// How long an exchanged token can still obtain SVIDs for the same key, in case a response was lost.
 const EXCHANGE_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum number of selectors per token.

@@ -15,7 +15,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for PutFederation {
     fn rules(&self) -> Rules<'_> {
@@ -87,10 +86,6 @@ impl ReviewedCommand for PutFederation {
             None => "federation.create",
         };
         vec![diff(action, &self.trust_domain, before, Some(after))]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::federation(self))
     }
 }
 

@@ -8,10 +8,11 @@ mod commands;
 
 use std::collections::BTreeMap;
 
+pub(crate) use mintmark_governance::api_key::api_key_flow_selector;
 use mintmark_governance::api_key::{API_KEY_SELECTOR_KIND, ApiKey, ApiKeyError, HashedSecret};
+pub use mintmark_governance::api_key::{api_key_selector, api_key_sign_in_selectors};
 use mintmark_governance::operator::{Operator, OperatorId};
 use mintmark_identity::clock::Timestamp;
-use mintmark_identity::selector::{Selector, Selectors};
 use mintmark_proto::mintmark::raft::v1::{CommandResult, CreateApiKey, RevokeApiKey, RotateApiKey};
 
 use crate::State;
@@ -22,24 +23,6 @@ use crate::core::refusals::{CommandRefusal, Decision};
 pub const API_KEYS_MAX: usize = 10_000;
 
 pub(crate) type ApiKeys = BTreeMap<OperatorId, ApiKey>;
-
-/// Returns the selector of a sign-in with this key.
-#[must_use]
-pub fn api_key_selector(id: &OperatorId) -> Option<Selector> {
-    Selector::new(API_KEY_SELECTOR_KIND, format!("id:{id}")).ok()
-}
-
-/// Returns the selector that is common to all API key sign-ins.
-pub(crate) fn api_key_flow_selector() -> Option<Selector> {
-    Selector::new("flow", "key").ok()
-}
-
-/// Returns all selectors produced by a sign-in with this key. The privilege model matches grants against the same set.
-#[must_use]
-pub fn api_key_sign_in_selectors(id: &OperatorId) -> Selectors {
-    let own = api_key_selector(id).into_iter();
-    own.chain(api_key_flow_selector()).collect()
-}
 
 impl State {
     pub(crate) fn create_api_key(

@@ -16,7 +16,8 @@ mod rehearsal;
 mod requests;
 mod review;
 mod signatures;
-pub(crate) mod text;
+#[cfg(test)]
+mod text_tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +36,8 @@ use mintmark_proto::mintmark::approval::v1::{ActionRequest, AllowOnce, ApprovalR
 use mintmark_proto::mintmark::audit::v1::{ApprovalChange, Leaf};
 use mintmark_proto::mintmark::raft::v1::actor::Kind;
 use mintmark_proto::mintmark::raft::v1::command::Body;
-use mintmark_proto::mintmark::raft::v1::{Actor, ChangeApprovalRule, Command, CommandResult};
+use mintmark_proto::mintmark::raft::v1::{Actor, ChangeApprovalRule, CommandResult};
+pub use mintmark_records::action::{decode_action, describe_action, describe_rule, encode_action};
 use prost::Message as _;
 
 pub(crate) use self::allowed::allowed_action;
@@ -44,7 +46,6 @@ pub use self::authenticators::{AUTHENTICATORS_MAX, AUTHENTICATORS_PER_OPERATOR_M
 pub use self::policy::POLICY_BYTES_MAX;
 pub(crate) use self::requests::ELEVATION_MAX;
 pub use self::requests::{ACTION_BYTES_MAX, OPEN_REQUESTS_MAX, OPEN_REQUESTS_PER_REQUESTER_MAX};
-pub use self::text::{describe_action, describe_rule};
 
 use crate::State;
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
@@ -443,23 +444,6 @@ impl State {
         expand_refusal_reasons(&mut result, self.format_version());
         result
     }
-}
-
-/// Encodes an action in the form stored in requests, which is a command with only its body set.
-#[must_use]
-pub fn encode_action(body: Body) -> Vec<u8> {
-    let command = Command {
-        body: Some(body),
-        ..Command::default()
-    };
-    command.encode_to_vec()
-}
-
-/// Decodes an action. Returns `None` unless the bytes are its canonical encoding.
-#[must_use]
-pub fn decode_action(action: &[u8]) -> Option<Body> {
-    let body = Command::decode(action).ok()?.body?;
-    (encode_action(body.clone()) == action).then_some(body)
 }
 
 /// Returns true for the actors that approvals and the site policy apply to.

@@ -79,11 +79,6 @@ impl ReviewedCommand for IssueBatch {
         let change = |intent: &Intent| state.mint_change(&intent.spiffe_id, &mint, &mut budget);
         mints.map(change).collect()
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
-    }
 }
 
 /// Returns the earliest format in which the intent may be written to the log.

@@ -4,15 +4,15 @@ use mintmark_governance::role::Permission;
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::kubernetes::v1::Cluster;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, ConnectKubernetesCluster, DeleteKubernetesCluster,
 };
+use mintmark_records::changes::objects::cluster_fields;
 use mintmark_state_base::connected_cluster::{ConnectedCluster, cluster_of_agent};
 use prost::Message as _;
 
 use crate::State;
-use crate::audit::changes::{Fields, diff};
+use crate::audit::changes::diff;
 use crate::core::after_restore::{AfterRestore, Withdrawal};
 use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
@@ -37,18 +37,6 @@ fn active_agents(state: &State, cluster: &str) -> Vec<SpiffeId> {
     let agents = state.nodes.iter().filter(|(_, node)| !node.record.banned);
     let agents = agents.filter(|(id, _)| cluster_of_agent(id) == Some(cluster));
     agents.map(|(id, _)| id.clone()).collect()
-}
-
-fn fields(cluster: &Cluster) -> Fields {
-    Fields::default()
-        .text("name", &cluster.name)
-        .list("identities", &cluster.identities)
-        .list("dns_suffixes", &cluster.dns_suffixes)
-        .list("federates_with", &cluster.federates_with)
-        .text("namespace", &cluster.namespace)
-        .text("signer_name", &cluster.signer_name)
-        .text("class_name", &cluster.class_name)
-        .text("cluster_domain", &cluster.cluster_domain)
 }
 
 impl ReplicatedCommand for ConnectKubernetesCluster {
@@ -106,18 +94,9 @@ impl ReviewedCommand for ConnectKubernetesCluster {
     fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
         let known = state.connected_cluster(name_of(self));
         let known = known.filter(|known| !known.is_deleted());
-        let before = known.map(|known| fields(known.spec()));
-        let after = self.cluster.as_ref().map(fields);
+        let before = known.map(|known| cluster_fields(known.spec()));
+        let after = self.cluster.as_ref().map(cluster_fields);
         vec![diff(CONNECT, subject(name_of(self)), before, after)]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let fields = fields(self.cluster.as_ref()?);
-        let summary = "connect a Kubernetes cluster, whose admins can then obtain these identities";
-        let lines = fields
-            .iter()
-            .map(|(name, values)| format!("  {name} = {values:?}"));
-        Some(std::iter::once(summary.to_owned()).chain(lines).collect())
     }
 }
 

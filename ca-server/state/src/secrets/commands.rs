@@ -141,15 +141,6 @@ impl ReviewedCommand for ChangeSecretAccess {
         change.fields.extend(context.into_context());
         vec![change]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let (name, entry) = (&self.name, &self.entry_id);
-        self.allow.then(|| {
-            vec![format!(
-                "let the workloads of entry {entry} read the secret {name}"
-            )]
-        })
-    }
 }
 
 impl ReplicatedCommand for ReleaseSecret {

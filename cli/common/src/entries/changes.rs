@@ -13,9 +13,10 @@ use mintmark_client::failure::{Exit, Failure};
 use mintmark_identity::clock::Timestamp;
 use mintmark_identity::entry::DEVELOPMENT_USER_ENTRY_ID;
 use mintmark_identity::scope::Scope;
+use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::header::EntryOrigin;
-use mintmark_state::{AGENT_ID_SELECTOR, pending_agent_id};
+use mintmark_records::join_token::pending_agent_id;
 
 use super::document::EntryDocument;
 use super::field_formats::ExpiryTime;

@@ -17,7 +17,7 @@ use mintmark_proto::convert::entry::entry_to_spire;
 use mintmark_proto::mintmark::approval::v1::action_request::State;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::state::v1::Entry;
-use mintmark_state::decode_action;
+use mintmark_records::action::decode_action;
 
 use super::plan::{Change, Kind, Status, Target, Values, fingerprint};
 use super::{federations, grants, issuers, policy, secrets, settings};

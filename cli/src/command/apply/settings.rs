@@ -12,8 +12,8 @@ use mintmark_identity::validity::{RequestedTtls, TtlPolicy};
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::cluster::v1::{ChangeSettingsRequest, GetStatusRequest, TextList};
 use mintmark_proto::mintmark::state::v1::{JwtKey, Settings};
+use mintmark_records::settings::to_key_values;
 use mintmark_runtime::http::address::WebAddress;
-use mintmark_state::to_key_values;
 use tonic::transport::Channel;
 
 use super::files::Declared;

@@ -8,7 +8,7 @@ use mintmark_client::failure::Failure;
 use mintmark_events::document::LeafDocument;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1 as wire;
-use mintmark_state::erased::LOST_LEAF_ACTION;
+use mintmark_records::erased::LOST_LEAF_ACTION;
 
 /// Number of characters to display for a serial number or hash.
 const SHORT_HEX_CHARS: usize = 16;

@@ -361,6 +361,6 @@ fn phase_name(phase: Phase) -> &'static str {
 pub fn kind_name(kind: AuthorityKind) -> &'static str {
     match kind {
         AuthorityKind::Unspecified => "unknown",
-        kind => mintmark_state::authority_kind_name(kind),
+        kind => mintmark_records::authority::authority_kind_name(kind),
     }
 }

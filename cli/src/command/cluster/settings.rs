@@ -15,7 +15,7 @@ use mintmark_governance::openid::check_issuer;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
 use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
-use mintmark_state::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
+use mintmark_records::settings::{RETENTION_FOREVER, SettingChange, diff_settings, to_key_values};
 use tonic::transport::Channel;
 
 /// Flags for the settings to change.

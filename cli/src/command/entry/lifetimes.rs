@@ -8,10 +8,10 @@ use std::time::Duration;
 use mintmark_cli_common::context::Context;
 use mintmark_cli_common::duration::format_duration;
 use mintmark_client::notice::print_note;
+use mintmark_governance::token_issuer::EXCHANGED_SVID_TTL_MAX;
 use mintmark_identity::validity::TtlPolicy;
 use mintmark_proto::mintmark::cluster::v1::GetStatusRequest;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_state::EXCHANGED_SVID_TTL_MAX;
 
 use super::document::EntryDocument;
 use super::parents::ISSUER_PATH_PREFIX;

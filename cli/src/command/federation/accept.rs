@@ -23,8 +23,9 @@ use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::trustdomain as wire;
 use mintmark_proto::spire::trustdomain::trust_domain_client::TrustDomainClient;
 use mintmark_proto::spire::types;
+use mintmark_records::authority::other_trust_domain_of;
+use mintmark_records::federation::limit_skipped_keys;
 use mintmark_runtime::error_text::describe_with_causes;
-use mintmark_state::{limit_skipped_keys, other_trust_domain_of};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -23,7 +23,7 @@ use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, AuthoritySta
 use mintmark_proto::spire::bundle as bundles;
 use mintmark_proto::spire::bundle::bundle_client::BundleClient;
 use mintmark_proto::spire::types;
-use mintmark_state::other_trust_domain_of;
+use mintmark_records::authority::other_trust_domain_of;
 use prost::Message;
 use tonic::transport::Channel;
 

@@ -3,9 +3,9 @@
 //! An entry is skipped if it would match no workload or would refer to a node that does not exist.
 
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::selector::AGENT_ID_SELECTOR;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_identity::trust_domain::TrustDomain;
-use mintmark_state::AGENT_ID_SELECTOR;
 
 use crate::command::entry::advice::check_selectors;
 use crate::command::entry::document::EntryDocument;

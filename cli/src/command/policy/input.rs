@@ -1,14 +1,14 @@
 //! The fields, types and values that a policy's `input` can have.
 
-use mintmark_access::site_policy::{PolicyEvent, governed_actions};
 use mintmark_cli_common::selector_typos::describe_problem;
 use mintmark_events::action::unknown_action;
+use mintmark_events::site_policy::{PolicyEvent, governed_actions};
 use mintmark_governance::role::OperatorRole;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, FieldChange};
 use mintmark_proto::mintmark::state::v1::Settings;
+use mintmark_records::settings::to_key_values;
 use mintmark_runtime::config::closest_word;
-use mintmark_state::to_key_values;
 use serde_json::{Value, json};
 
 /// The keys of `input.before` and `input.after`, apart from the cluster's settings.
@@ -216,8 +216,9 @@ mod tests {
     fn the_object_fields_are_those_of_the_state_machine() {
         let call = r#"\.(?:text|list|number|flag|time|hex|digest)\(\s*"([^"]+)""#;
         let call = regex::Regex::new(call).unwrap();
-        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../ca-server/state/src");
-        let (mut paths, mut found) = (vec![PathBuf::from(root)], Vec::new());
+        let roots = ["../ca-server/state/src", "../lib/records/src"];
+        let roots = roots.map(|root| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(root));
+        let (mut paths, mut found) = (roots.to_vec(), Vec::new());
         while let Some(path) = paths.pop() {
             match std::fs::read_dir(&path) {
                 Ok(entries) => paths.extend(entries.map(|one| one.unwrap().path())),

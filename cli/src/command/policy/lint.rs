@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mintmark_access::site_policy::PolicyReview;
+use mintmark_events::site_policy::PolicyReview;
 use mintmark_runtime::config::closest_word;
 use regorus::unstable::{
     AssignOp, BoolOp, Expr, Literal, Module, Query, Ref, Rule, RuleHead, Span,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use mintmark_access::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
+use mintmark_events::site_policy::{PolicyEvent, PolicyQuery, PolicyVerdict};
 use mintmark_identity::clock::Timestamp;
 use regorus::unstable::{Module, Ref};
 use regorus::{Engine, Value};

@@ -1,6 +1,6 @@
 //! Checks a new policy through static analysis and by evaluating it against sample events.
 
-use mintmark_access::site_policy::{PolicyEvent, PolicyReview};
+use mintmark_events::site_policy::{PolicyEvent, PolicyReview};
 
 use super::input::samples;
 use super::lint::{lint, rule_name, suggestion};

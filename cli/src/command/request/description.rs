@@ -7,7 +7,7 @@ use mintmark_client::notice::to_one_line;
 use mintmark_client::time_format::{format_optional_unix_millis, format_unix_millis};
 use mintmark_proto::mintmark::approval::v1::action_request::State as RequestState;
 use mintmark_proto::mintmark::approval::v1::{ActionRequest, Obstacle};
-use mintmark_queries::request_text::describe_request;
+use mintmark_records::request_text::describe_request;
 
 pub fn describe(request: &ActionRequest) -> Record {
     let state = state_name(request);

@@ -14,7 +14,7 @@ use mintmark_governance::approval::{ActionStatement, RequestId, verify_approval}
 use mintmark_governance::webauthn::Assertion;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::Leaf;
-use mintmark_queries::request_text::describe_request;
+use mintmark_records::request_text::describe_request;
 use mintmark_tlog::leaf_hash;
 use mintmark_tlog::note::NoteVerifier;
 use mintmark_tlog::offline::OfflineProof;

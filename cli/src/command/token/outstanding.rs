@@ -17,7 +17,7 @@ use mintmark_client::pagination::fetch_all;
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::cluster::v1 as wire;
 use mintmark_proto::mintmark::cluster::v1::cluster_client::ClusterClient;
-use mintmark_state::join_token_leaf_subject;
+use mintmark_records::leaf::join_token_leaf_subject;
 use sha2::{Digest as _, Sha256};
 use tonic::transport::Channel;
 

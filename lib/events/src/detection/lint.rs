@@ -1,8 +1,8 @@
 //! Checks detection rules for fields and values that never occur in audit events.
 
 use mintmark_proto::mintmark::state::v1::Role;
+use mintmark_records::leaf::{DECISION_ACCEPTED, DECISION_DENIED};
 use mintmark_runtime::config::closest_word;
-use mintmark_state::{DECISION_ACCEPTED, DECISION_DENIED};
 
 use super::pattern::matches_pattern;
 use crate::action::unknown_action;

@@ -80,11 +80,6 @@ impl ReviewedCommand for CreateJoinToken {
         changes.extend(state.entry_changes(actor, "entry.create", &self.alias_entry));
         changes
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
-    }
 }
 
 impl ReplicatedCommand for RevokeJoinToken {

@@ -11,60 +11,19 @@ use mintmark_proto::mintmark::approval::v1::ApprovalRule;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
 use mintmark_proto::mintmark::raft::v1::Actor;
-use mintmark_proto::mintmark::state::v1::{
-    Authority, Entry, Grant, Role, Selector, WitnessSettings,
+use mintmark_proto::mintmark::state::v1::{Entry, Grant, Role, Selector, WitnessSettings};
+pub(crate) use mintmark_records::changes::objects::{
+    entry_fields, foreign_authority_fields, selector_text,
 };
 
 use super::relations::Budget;
 use super::{Fields, diff, values_after, values_before};
+use crate::State;
 use crate::audit::WITHHELD_TOKEN;
 use crate::audit::witnesses::witness_mode_name;
 use crate::governance::approvals::is_remote;
 use crate::governance::grants::grant_leaf_subject;
 use crate::governance::operators::operator_leaf_subject;
-use crate::{State, authority_kind_name};
-
-pub(crate) fn selector_text(selector: &Selector) -> String {
-    format!("{}:{}", selector.kind, selector.value)
-}
-
-pub(crate) fn entry_fields(entry: &Entry) -> Fields {
-    let Entry {
-        // The ID is the subject of the change, and `apply()` assigns the revision and creation time.
-        id: _,
-        revision: _,
-        created_at_seconds: _,
-        spiffe_id,
-        parent_id,
-        selectors,
-        x509_svid_ttl_seconds,
-        jwt_svid_ttl_seconds,
-        federates_with,
-        admin,
-        downstream,
-        expires_at_seconds,
-        dns_names,
-        store_svid,
-        hint,
-        disable_x509_svid_prefetch,
-        jwt_svid_include_jti,
-    } = entry;
-    Fields::default()
-        .text("spiffe_id", spiffe_id)
-        .text("parent_id", parent_id)
-        .list("selectors", selectors.iter().map(selector_text))
-        .flag("admin", *admin)
-        .flag("downstream", *downstream)
-        .list("dns_names", dns_names)
-        .list("federates_with", federates_with)
-        .time("expires_at", expires_at_seconds.saturating_mul(1_000))
-        .number("x509_svid_ttl_seconds", *x509_svid_ttl_seconds)
-        .number("jwt_svid_ttl_seconds", *jwt_svid_ttl_seconds)
-        .text("hint", hint)
-        .flag("store_svid", *store_svid)
-        .flag("disable_x509_svid_prefetch", *disable_x509_svid_prefetch)
-        .flag("jwt_svid_include_jti", *jwt_svid_include_jti)
-}
 
 /// Rebuilds an entry from one side of a change: [`values_before`] or [`values_after`]. Returns `None` if that side has
 /// no entry. The revision and the creation time are 0.
@@ -274,17 +233,6 @@ pub(crate) fn witness_fields(settings: &WitnessSettings) -> Fields {
         .list("policy", String::from_utf8_lossy(policy).lines())
         .number("limit_seconds", *limit_seconds)
         .number("grace_seconds", *grace_seconds)
-}
-
-/// Lists the fields that the cluster stores for a foreign authority. All other fields are ignored.
-pub(crate) fn foreign_authority_fields(authority: &Authority) -> Fields {
-    Fields::default()
-        .text("kind", authority_kind_name(authority.kind()))
-        .digest("certificate_sha256", &authority.certificate)
-        .digest("public_key_sha256", &authority.public_key_spki)
-        .time("not_before", authority.not_before_ms)
-        .time("not_after", authority.not_after_ms)
-        .text("imported_from", &authority.imported_from)
 }
 
 pub(crate) fn secret_fields(secret: &WorkloadSecret) -> Fields {

@@ -9,6 +9,7 @@ use mintmark_identity::entry::RegistrationEntry;
 use mintmark_identity::selector::Selectors;
 use mintmark_identity::spiffe_id::SpiffeId;
 use mintmark_proto::mintmark::audit::v1::FieldChange;
+use mintmark_records::changes::{LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS};
 use sha2::{Digest as _, Sha256};
 
 use super::{Fields, selector_list};
@@ -16,36 +17,11 @@ use crate::State;
 use crate::agents::join_tokens::join_token_leaf_subject;
 use crate::governance::privilege::{Gain, Holder, Privilege, Target};
 
-/// The field that lists the additional identities available to the holder of an entry, a join token or a minted SVID.
-pub const LEADS_TO: &str = "leads_to";
-/// The field that is set if [`LEADS_TO`], [`SECRETS`] and [`PRIVILEGES`] are incomplete.
-pub const LEADS_TO_TRUNCATED: &str = "leads_to_truncated";
-/// The field that lists the secrets that the change makes readable.
-pub const SECRETS: &str = "secrets";
-/// The field that lists the roles, marks and delegations that the change makes available.
-pub const PRIVILEGES: &str = "privileges";
-/// The field that lists the entries, join tokens and API keys through which the change can be used. It is present only
-/// in requests.
-pub const REACHED_BY: &str = "reached_by";
-
 /// Limits on each list, which bound the size of requests and audit events.
 const LIST_ITEMS_MAX: usize = 200;
 const LIST_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of entries and privileges that `apply()` visits per command, regardless of the number of items.
 const VISITS_MAX: usize = 10_000;
-
-/// Returns true if the field describes an object's relationships rather than the object itself.
-#[must_use]
-pub fn is_relation(field: &str) -> bool {
-    [
-        LEADS_TO,
-        LEADS_TO_TRUNCATED,
-        SECRETS,
-        PRIVILEGES,
-        REACHED_BY,
-    ]
-    .contains(&field)
-}
 
 /// The remaining work budget for one command. Once it is exhausted, further lists are marked as truncated.
 #[derive(Debug)]

@@ -15,7 +15,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_WITNESSES;
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 use crate::witness_mode_name;
 
 impl ReplicatedCommand for ChangeWitnesses {
@@ -61,10 +60,6 @@ impl ReviewedCommand for ChangeWitnesses {
         let subject = format!("witnesses/{}", witness_mode_name(after.mode()));
         let (before, after) = (witness_fields(&before), witness_fields(&after));
         vec![diff("witnesses.change", subject, Some(before), Some(after))]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::witnesses(self))
     }
 }
 

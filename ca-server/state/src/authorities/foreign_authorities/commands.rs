@@ -13,7 +13,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_RELEASE_0_3, authorities_format};
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for AppendAuthorities {
     fn rules(&self) -> Rules<'_> {
@@ -58,9 +57,5 @@ impl ReviewedCommand for AppendAuthorities {
         authorities
             .map(|one| created("authority.append", &one.id, foreign_authority_fields(one)))
             .collect()
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::foreign_authorities(&self.authorities))
     }
 }

@@ -2,7 +2,6 @@
 
 use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, Leaf};
-use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::{
     Actor, CommandResult, ControlReplacement, ReplaceAuthorities,
 };
@@ -16,7 +15,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_AUTHORITY_REPLACEMENT;
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for ReplaceAuthorities {
     fn rules(&self) -> Rules<'_> {
@@ -61,14 +59,6 @@ impl ReviewedCommand for ReplaceAuthorities {
             .flag("keep_old", self.keep_old);
         vec![created("replacement.start", "", fields)]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let what = text::kinds(self.kinds());
-        Some(vec![match self.keep_old {
-            false => format!("replace {what} with everything that they signed"),
-            true => format!("replace {what}, and let what they signed expire"),
-        }])
-    }
 }
 
 impl ReplicatedCommand for ControlReplacement {
@@ -111,15 +101,5 @@ impl ReviewedCommand for ControlReplacement {
     fn changes(&self, _: &State, _: &Actor) -> Vec<Change> {
         // The audit action already identifies the operation, and the command has no other fields.
         Vec::new()
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        let verb = match self.order() {
-            Order::Pause => "pause",
-            Order::Continue => "continue",
-            Order::Abort => "abort",
-            Order::Unspecified => return None,
-        };
-        Some(vec![format!("{verb} the replacement of authorities")])
     }
 }

@@ -63,11 +63,6 @@ impl ReviewedCommand for BeginEpoch {
         };
         state.carried_out_changes(actor, Allowed::ConfirmRestore(derived))
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
-    }
 }
 
 impl ReplicatedCommand for HoldIssuing {
@@ -154,10 +149,5 @@ impl ReviewedCommand for NoteBackup {
     fn changes(&self, state: &State, _: &Actor) -> Vec<Change> {
         let recipients = self.recipients.clone();
         state.allowed_changes(&Allowed::Backup(approval::CreateBackup { recipients }))
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
     }
 }

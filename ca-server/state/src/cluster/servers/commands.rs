@@ -15,7 +15,6 @@ use crate::core::format::{
     FORMAT_AUTHORITY_REPLACEMENT, FORMAT_FIRST, FORMAT_GUARDS, FORMAT_RELEASE_0_3, server_format,
 };
 use crate::core::refusals::{CommandRefusal, Decision};
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for AdmitServer {
     fn rules(&self) -> Rules<'_> {
@@ -99,10 +98,6 @@ impl ReviewedCommand for RemoveServer {
             format!("server/{}", self.node_id),
             fields,
         )]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![text::remove_server(*self)])
     }
 }
 

@@ -13,7 +13,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_AUDIT_ERASURE, FORMAT_FIRST, FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 use crate::to_key_values;
 
 impl ReplicatedCommand for InitializeCluster {
@@ -83,10 +82,6 @@ impl ReviewedCommand for ChangeSettings {
         let subject = format!("settings/{revision}");
         let after = self.settings.as_ref().map(fields);
         vec![diff("settings.change", subject, before.map(fields), after)]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        self.settings.as_ref().map(text::settings)
     }
 }
 

@@ -18,7 +18,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::FORMAT_RELEASE_0_3;
 use crate::core::refusals::Decision;
-use crate::governance::approvals::text;
 
 impl ReplicatedCommand for PutTokenIssuer {
     fn rules(&self) -> Rules<'_> {
@@ -79,10 +78,6 @@ impl ReviewedCommand for PutTokenIssuer {
             before,
             after,
         )]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::token_issuer(self.issuer.as_ref()?, self.replace))
     }
 }
 

@@ -62,11 +62,6 @@ impl ReviewedCommand for CreateApiKey {
         };
         state.carried_out_changes(actor, Allowed::CreateKey(derived))
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
-    }
 }
 
 impl ReplicatedCommand for RotateApiKey {
@@ -112,11 +107,6 @@ impl ReviewedCommand for RotateApiKey {
             ..Default::default()
         };
         state.carried_out_changes(actor, Allowed::RotateKey(derived))
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // Approval is requested through `AllowOnce`, which provides the approver text.
-        None
     }
 }
 

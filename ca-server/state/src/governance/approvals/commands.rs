@@ -16,7 +16,7 @@ use prost::Message as _;
 use super::authenticators::authenticator_id;
 use super::{
     audit_action_and_subject, authenticator_leaf_subject, decode_action, request_leaf_subject,
-    rule_subject, text,
+    rule_subject,
 };
 use crate::State;
 use crate::audit::changes::objects::approval_rule_fields;
@@ -80,10 +80,6 @@ impl ReviewedCommand for ChangeApprovalRule {
         let after = Some(approval_rule_fields(self.rule.as_ref(), page));
         vec![diff("approvals.change", rule_subject(self), before, after)]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::approval_rule(self))
-    }
 }
 
 impl ReplicatedCommand for OpenRequest {
@@ -135,11 +131,6 @@ impl ReviewedCommand for OpenRequest {
         // Servers evaluate the policy against the requested action instead, and the changes are recorded in that
         // action's audit events when it runs.
         Vec::new()
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        // A request is never the action of another request.
-        None
     }
 }
 
@@ -251,10 +242,6 @@ impl ReviewedCommand for AllowOnce {
         let action = self.action.iter();
         action.flat_map(|one| state.allowed_changes(one)).collect()
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        text::allowed(self.action.clone()?)
-    }
 }
 
 impl ReplicatedCommand for AddAuthenticator {
@@ -302,10 +289,6 @@ impl ReviewedCommand for AddAuthenticator {
             .text("name", &new.name)
             .digest("public_key_sha256", &new.public_key);
         vec![created("authenticator.add", subject, fields)]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        self.authenticator.as_ref().map(text::new_authenticator)
     }
 }
 
@@ -376,9 +359,5 @@ impl ReviewedCommand for ChangePolicy {
         let fields = |text: &str| Some(Fields::default().list("text", text.lines()));
         let (before, after) = (fields(&state.policy().text), fields(&self.text));
         vec![diff("policy.change", "policy", before, after)]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::policy(&self.text))
     }
 }

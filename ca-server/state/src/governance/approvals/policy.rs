@@ -6,6 +6,7 @@
 //! Servers evaluate the policy before proposing a command, because `apply()` must produce the same result in every
 //! release and on every host, regardless of the host's speed.
 
+pub use mintmark_governance::approval::POLICY_BYTES_MAX;
 use mintmark_proto::mintmark::approval::v1::Policy;
 use mintmark_proto::mintmark::raft::v1::command::Body;
 use mintmark_proto::mintmark::raft::v1::{Actor, ChangePolicy, CommandResult};
@@ -16,9 +17,6 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::reviewed;
 use crate::core::format::{FORMAT_GUARDS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::{CommandRefusal, Decision};
-
-/// Maximum size of a policy in bytes. It must fit into an approval request.
-pub const POLICY_BYTES_MAX: usize = 24 * 1024;
 
 impl State {
     pub(crate) fn change_policy(

@@ -17,7 +17,7 @@ use crate::core::apply_context::{ApplyContext, leaf_with_subject};
 use crate::core::command::{Needs, ReplicatedCommand, Review, ReviewedCommand, Rules, Sender};
 use crate::core::format::{FORMAT_GRANTS, FORMAT_RELEASE_0_3};
 use crate::core::refusals::Decision;
-use crate::governance::approvals::{ELEVATION_MAX, text};
+use crate::governance::approvals::ELEVATION_MAX;
 
 impl ReplicatedCommand for PutGrant {
     fn rules(&self) -> Rules<'_> {
@@ -68,10 +68,6 @@ impl ReviewedCommand for PutGrant {
             state.grant_change(action, &pb::Grant::from(&new))
         });
         change.into_iter().collect()
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(text::grant(&parsed_grant(self)?))
     }
 }
 
@@ -138,14 +134,6 @@ impl ReviewedCommand for ConfirmGrant {
         };
         let (action, new) = confirmed_grant(old, self);
         vec![state.grant_change(action, &pb::Grant::from(&new))]
-    }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        Some(vec![format!(
-            "let grant {} go on until {}, also if it has lapsed",
-            self.id,
-            Timestamp::from_unix_millis(self.review_by_ms)
-        )])
     }
 }
 

@@ -84,8 +84,4 @@ impl ReviewedCommand for SetOperatorState {
         let (action, subject) = (operator_state_action(self), operator_leaf_subject(&self.id));
         vec![created(action, subject, Fields::default())]
     }
-
-    fn approver_text(&self) -> Option<Vec<String>> {
-        (!self.suspended).then(|| vec![format!("let the suspended operator {} back in", self.id)])
-    }
 }

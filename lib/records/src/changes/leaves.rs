@@ -9,9 +9,8 @@ use mintmark_identity::clock::Timestamp;
 use mintmark_proto::mintmark::audit::v1::{Change, EntryChange, FieldChange, Leaf};
 use prost::Message as _;
 
-use super::relations::is_relation;
-use super::{Fields, values_after};
-use crate::audit::{LEAF_LENGTH_MAX, commitment};
+use super::{Fields, is_relation, values_after};
+use crate::leaf::{LEAF_LENGTH_MAX, commitment};
 
 const CONTINUATION_SUFFIX: &str = ".continued";
 /// Maximum length of an actor, subject or ID in a continuation leaf. Longer values are hashed, to leave most of the
@@ -35,11 +34,7 @@ pub fn is_continuation(action: &str) -> bool {
 }
 
 /// Moves the change that an accepted leaf records from `pending` into the leaf.
-pub(crate) fn attach_pending_change(
-    leaf: &mut Leaf,
-    pending: &mut Vec<Change>,
-    requested_at_ms: i64,
-) {
+pub fn attach_pending_change(leaf: &mut Leaf, pending: &mut Vec<Change>, requested_at_ms: i64) {
     let has_action = |change: &Change| match change.action.as_str() {
         "svid.mint" => leaf.issuance.is_some(),
         "server.admit" => leaf.action == "token.create",
@@ -187,7 +182,7 @@ fn fill(leaf: &mut Leaf, values: &mut VecDeque<Value>) -> usize {
 ///
 /// Callers with a scoped role can see the first leaf for an object in their scope, but never its continuations. Values
 /// that may belong to another scope are therefore always placed in continuations.
-pub(crate) fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf> {
+pub fn pack_change(mut first: Leaf, fields: Vec<FieldChange>) -> Vec<Leaf> {
     let has_moved = fields.iter().any(|one| {
         LOCATION_FIELDS.contains(&one.field.as_str())
             && !one.before.is_empty()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mintmark_identity::validity::DurationText;
-use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings};
+use mintmark_proto::mintmark::state::v1::{JwtKey, PqMode, Settings, WitnessMode};
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// The retention value for events that are never erased.
@@ -82,4 +82,14 @@ pub fn diff_settings(before: &Settings, after: &Settings) -> Vec<SettingChange> 
     changed
         .map(|((key, before), (_, after))| SettingChange { key, before, after })
         .collect()
+}
+
+/// Returns the mode's name, as operators write it.
+#[must_use]
+pub fn witness_mode_name(mode: WitnessMode) -> &'static str {
+    match mode {
+        WitnessMode::Off => "off",
+        WitnessMode::Observe => "observe",
+        WitnessMode::Strict => "strict",
+    }
 }

@@ -8,32 +8,30 @@ use std::time::Duration;
 
 use mintmark_governance::grant::Grant;
 use mintmark_identity::clock::Timestamp;
+use mintmark_identity::svid::x509::CaCertificate;
 use mintmark_identity::validity::DurationText;
 use mintmark_proto::mintmark::approval::v1::allow_once::Action as Allowed;
 use mintmark_proto::mintmark::approval::v1::{
     ApprovalRule, ConfirmRestore, MintSvid, NewAuthenticator,
 };
 use mintmark_proto::mintmark::exchange::v1::{TokenIssuer, TokenPlatform};
+use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
 use mintmark_proto::mintmark::raft::v1::put_federation::Condition;
 use mintmark_proto::mintmark::raft::v1::{
-    ChangeApprovalRule, ChangeWitnesses, PutFederation, RemoveServer,
+    ChangeApprovalRule, ChangeSecretAccess, ChangeWitnesses, ConfirmGrant,
+    ConnectKubernetesCluster, ControlReplacement, CreateTpmEnrolments, ImportAuthority, MigrateKek,
+    PutFederation, RaiseFormat, ReadmitInstance, RemoveServer, ReplaceAuthorities, RevokeAuthority,
+    TaintAuthority,
 };
 use mintmark_proto::mintmark::state::v1::{Authority, AuthorityKind, Entry, Settings};
 use sha2::{Digest as _, Sha256};
 
-use super::decode_action;
-use crate::audit::changes::Fields;
-use crate::audit::changes::objects::{entry_fields, foreign_authority_fields, selector_text};
-use crate::audit::changes::selector_list;
-use crate::core::command::reviewed;
-use crate::{authority_kind_name, to_key_values, witness_mode_name};
-
-/// Describes an action as a summary line followed by one line per detail. Returns `None` if this build cannot interpret
-/// the bytes.
-#[must_use]
-pub fn describe_action(action: &[u8]) -> Option<Vec<String>> {
-    reviewed(&decode_action(action)?)?.approver_text()
-}
+use crate::authority::{authority_kind_name, chain_validity};
+use crate::changes::objects::{
+    cluster_fields, entry_fields, foreign_authority_fields, selector_text,
+};
+use crate::changes::{Fields, selector_list};
+use crate::settings::{to_key_values, witness_mode_name};
 
 /// Lists one value per line, so that a single value cannot be mistaken for several.
 fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -> Vec<String> {
@@ -45,7 +43,7 @@ fn field_lines<'a>(fields: impl Iterator<Item = (&'static str, &'a [String])>) -
     lines.collect()
 }
 
-pub(crate) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
+pub(super) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
     let mut lines = vec![match &body.rule {
         None => "stop asking for approvals: one person can do everything again".to_owned(),
         Some(rule) => format!(
@@ -62,7 +60,7 @@ pub(crate) fn approval_rule(body: &ChangeApprovalRule) -> Vec<String> {
     lines
 }
 
-pub(crate) fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
+pub(super) fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
     let key = hex::encode(Sha256::digest(&new.public_key));
     vec![
         format!(
@@ -73,7 +71,7 @@ pub(crate) fn new_authenticator(new: &NewAuthenticator) -> Vec<String> {
     ]
 }
 
-pub(crate) fn policy(text: &str) -> Vec<String> {
+pub(super) fn policy(text: &str) -> Vec<String> {
     if text.is_empty() {
         return vec!["use no policy any more: nothing is refused by rules of the site".to_owned()];
     }
@@ -104,11 +102,11 @@ pub fn describe_rule(rule: &ApprovalRule) -> String {
     }
 }
 
-pub(crate) fn duration(seconds: u64) -> String {
+fn duration(seconds: u64) -> String {
     DurationText(Duration::from_secs(seconds)).to_string()
 }
 
-pub(crate) fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
+fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
     let names: Vec<_> = kinds.map(authority_kind_name).collect();
     match names.is_empty() {
         true => "all authorities".to_owned(),
@@ -116,7 +114,7 @@ pub(crate) fn kinds(kinds: impl Iterator<Item = AuthorityKind>) -> String {
     }
 }
 
-pub(crate) fn remove_server(body: RemoveServer) -> String {
+pub(super) fn remove_server(body: RemoveServer) -> String {
     let RemoveServer {
         node_id,
         compromised,
@@ -129,7 +127,7 @@ pub(crate) fn remove_server(body: RemoveServer) -> String {
     }
 }
 
-pub(crate) fn settings(settings: &Settings) -> Vec<String> {
+pub(super) fn settings(settings: &Settings) -> Vec<String> {
     let values = to_key_values(settings).into_iter();
     let values = values.filter(|(_, value)| !value.is_empty());
     let first = "change the settings of the cluster. All that are set then:".to_owned();
@@ -139,7 +137,7 @@ pub(crate) fn settings(settings: &Settings) -> Vec<String> {
         .collect()
 }
 
-pub(crate) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
+pub(super) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
     let mut lines = vec!["change who cosigns the audit log:".to_owned()];
     if body.mode.is_some() {
         lines.push(format!("mode = {}", witness_mode_name(body.mode())));
@@ -154,7 +152,7 @@ pub(crate) fn witnesses(body: &ChangeWitnesses) -> Vec<String> {
     lines
 }
 
-pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
+pub(super) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
     let lines = |entry: &Entry| {
         let marks = [(entry.admin, "admin"), (entry.downstream, "downstream")];
         let marks = marks.into_iter().filter(|(is_marked, _)| *is_marked);
@@ -184,7 +182,7 @@ pub(crate) fn entries<'a>(what: &str, entries: impl Iterator<Item = &'a Entry>) 
         .collect()
 }
 
-pub(crate) fn grant(grant: &Grant) -> Vec<String> {
+pub(super) fn grant(grant: &Grant) -> Vec<String> {
     let who = selector_list(grant.who.iter().map(ToString::to_string), " with ");
     let end = |word: &str, end: Option<Timestamp>| {
         end.map(|end| format!(", {word} {end}")).unwrap_or_default()
@@ -205,7 +203,7 @@ pub(crate) fn grant(grant: &Grant) -> Vec<String> {
     [vec![summary], field_lines(details.iter())].concat()
 }
 
-pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
+pub(super) fn federation(body: &PutFederation) -> Vec<String> {
     let first = format!(
         "let workloads verify identities of trust domain {:?}, if their entry names it",
         body.trust_domain
@@ -239,7 +237,7 @@ pub(crate) fn federation(body: &PutFederation) -> Vec<String> {
 
 /// Identifies each authority by the hash of its certificate or key, because the creator of a certificate can choose its
 /// key identifier.
-pub(crate) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
+pub(super) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     let first = "let workloads accept every identity that these authorities of others sign";
     let mut lines = vec![first.to_owned()];
     for authority in authorities {
@@ -260,7 +258,7 @@ pub(crate) fn foreign_authorities(authorities: &[Authority]) -> Vec<String> {
     lines
 }
 
-pub(crate) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
+pub(super) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> {
     let instead = match replaces {
         true => ", instead of what that name stands for now",
         false => "",
@@ -294,7 +292,7 @@ pub(crate) fn token_issuer(issuer: &TokenIssuer, replaces: bool) -> Vec<String> 
     lines
 }
 
-pub(crate) fn allowed(action: Allowed) -> Option<Vec<String>> {
+pub(super) fn allowed(action: Allowed) -> Option<Vec<String>> {
     let only = |text: String| Some(vec![text]);
     match action {
         Allowed::Mint(mint) => Some(minted(&mint)),
@@ -402,87 +400,133 @@ fn minted(mint: &MintSvid) -> Vec<String> {
     lines
 }
 
+pub(super) fn readmit_instance(body: &ReadmitInstance) -> Vec<String> {
+    vec![format!(
+        "readmit instance {}: the next agent that presents its identity document joins as this machine",
+        body.instance
+    )]
+}
+
+pub(super) fn create_tpm_enrolments(body: &CreateTpmEnrolments) -> Vec<String> {
+    let count = body.enrolments.len();
+    let summary = format!("let the machines with these TPMs join, until deleted ({count})");
+    let lines = body.enrolments.iter().map(|one| {
+        let (hash, name) = (hex::encode(&one.ek_sha256), &one.name);
+        format!("  ek_sha256 = {hash}, name = {name:?}")
+    });
+    std::iter::once(summary).chain(lines).collect()
+}
+
+pub(super) fn taint_authority(body: &TaintAuthority) -> Vec<String> {
+    let spread = match body.spread_seconds {
+        0 => String::new(),
+        seconds => format!(" within {}", duration(seconds)),
+    };
+    vec![format!(
+        "taint authority {}: it signs nothing more, and agents replace what it signed{spread}",
+        body.authority_id
+    )]
+}
+
+pub(super) fn revoke_authority(body: &RevokeAuthority) -> Vec<String> {
+    vec![format!(
+        "revoke authority {}: nothing that it signed is accepted any more",
+        body.authority_id
+    )]
+}
+
+pub(super) fn import_authority(body: &ImportAuthority) -> Vec<String> {
+    let imported = body.chain.split_first().and_then(|(own, issuers)| {
+        let own = CaCertificate::parse(own).ok()?;
+        let validity = chain_validity(&own, issuers).ok()?;
+        (!issuers.is_empty()).then(|| (own.id().to_owned(), validity.not_after))
+    });
+    let (id, not_after) = imported.unwrap_or((String::new(), Timestamp::from_unix_millis(0)));
+    let mut lines = vec![format!(
+        "import X.509 authority {id} from an offline CA: it signs until {not_after}, and workloads trust its root"
+    )];
+    for (index, der) in body.chain.iter().enumerate() {
+        let role = match index {
+            0 => "certificate",
+            _ if index.saturating_add(1) == body.chain.len() => "root",
+            _ => "intermediate",
+        };
+        lines.push(format!(
+            "{role} = sha256:{}",
+            hex::encode(Sha256::digest(der))
+        ));
+    }
+    if body.allow_exposed_key {
+        lines.push("accept that a removed server or a backup may hold its key".to_owned());
+    }
+    lines
+}
+
+pub(super) fn replace_authorities(body: &ReplaceAuthorities) -> Vec<String> {
+    let what = kinds(body.kinds());
+    vec![match body.keep_old {
+        false => format!("replace {what} with everything that they signed"),
+        true => format!("replace {what}, and let what they signed expire"),
+    }]
+}
+
+pub(super) fn control_replacement(body: &ControlReplacement) -> Option<Vec<String>> {
+    let verb = match body.order() {
+        Order::Pause => "pause",
+        Order::Continue => "continue",
+        Order::Abort => "abort",
+        Order::Unspecified => return None,
+    };
+    Some(vec![format!("{verb} the replacement of authorities")])
+}
+
+pub(super) fn migrate_kek(body: &MigrateKek) -> Vec<String> {
+    let text = match body.to_key_services {
+        true => "seal every server's vault under the key services in its configuration",
+        false => {
+            "seal every server's vault under its local key or passphrase: key services no longer protect it"
+        }
+    };
+    vec![text.to_owned()]
+}
+
+pub(super) fn raise_format(body: &RaiseFormat) -> Vec<String> {
+    vec![format!(
+        "finish the upgrade to format {}: older servers cannot run any more",
+        body.format
+    )]
+}
+
+pub(super) fn confirm_grant(body: &ConfirmGrant) -> Vec<String> {
+    vec![format!(
+        "let grant {} go on until {}, also if it has lapsed",
+        body.id,
+        Timestamp::from_unix_millis(body.review_by_ms)
+    )]
+}
+
+pub(super) fn connect_kubernetes_cluster(body: &ConnectKubernetesCluster) -> Option<Vec<String>> {
+    let fields = cluster_fields(body.cluster.as_ref()?);
+    let summary = "connect a Kubernetes cluster, whose admins can then obtain these identities";
+    let lines = fields
+        .iter()
+        .map(|(name, values)| format!("  {name} = {values:?}"));
+    Some(std::iter::once(summary.to_owned()).chain(lines).collect())
+}
+
+pub(super) fn change_secret_access(body: &ChangeSecretAccess) -> Option<Vec<String>> {
+    let (name, entry) = (&body.name, &body.entry_id);
+    body.allow.then(|| {
+        vec![format!(
+            "let the workloads of entry {entry} read the secret {name}"
+        )]
+    })
+}
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
 
-    use mintmark_proto::mintmark::raft::v1::command::Body;
-    use mintmark_proto::mintmark::raft::v1::control_replacement::Order;
-    use mintmark_proto::mintmark::raft::v1::{Command, PutGrant};
-    use mintmark_proto::mintmark::state::v1::Role;
-
     use super::*;
-    use crate::{encode_action, every_command};
-    use prost::Message as _;
-
-    #[test]
-    fn every_critical_command_can_be_explained() {
-        let filled = |body: Body| match body {
-            Body::ChangeSettings(mut body) => {
-                body.settings = Some(Settings::default());
-                Body::ChangeSettings(body)
-            }
-            Body::PutTokenIssuer(mut body) => {
-                body.issuer = Some(TokenIssuer::default());
-                Body::PutTokenIssuer(body)
-            }
-            Body::ConnectKubernetesCluster(mut body) => {
-                body.cluster = Some(Default::default());
-                Body::ConnectKubernetesCluster(body)
-            }
-            Body::AddAuthenticator(mut body) => {
-                body.authenticator = Some(NewAuthenticator::default());
-                Body::AddAuthenticator(body)
-            }
-            Body::ControlReplacement(mut body) => {
-                body.order = Order::Abort.into();
-                Body::ControlReplacement(body)
-            }
-            Body::AllowOnce(mut body) => {
-                body.action = Some(Allowed::Mint(MintSvid::default()));
-                Body::AllowOnce(body)
-            }
-            Body::PutGrant(_) => Body::PutGrant(PutGrant {
-                grant: Some(crate::testing::grant(
-                    1,
-                    &["oidc:group:a"],
-                    Role::Admin,
-                    "/",
-                )),
-            }),
-            Body::ChangeSecretAccess(mut body) => {
-                body.allow = true;
-                Body::ChangeSecretAccess(body)
-            }
-            body => body,
-        };
-        // These are either part of an `AllowOnce` action, or authorized by another action that has a description.
-        let is_part = |body: &Body| {
-            matches!(
-                body,
-                Body::BeginEpoch(_)
-                    | Body::NoteBackup(_)
-                    | Body::PrepareAuthority(_)
-                    | Body::CreateJoinToken(_)
-                    | Body::CreateApiKey(_)
-                    | Body::RotateApiKey(_)
-                    | Body::IssueBatch(_)
-                    | Body::OpenRequest(_)
-            )
-        };
-        let mut explained = 0;
-        for body in every_command()
-            .into_iter()
-            .filter(|body| !is_part(body))
-            .map(filled)
-        {
-            let is_critical = reviewed(&body).is_some();
-            let words = describe_action(&encode_action(body.clone()));
-            assert_eq!(words.is_some(), is_critical, "{body:?}");
-            explained += usize::from(is_critical);
-        }
-        assert!(explained > 10, "{explained}");
-    }
 
     #[test]
     fn the_words_for_a_restore_name_its_authorities_and_its_list() {
@@ -498,17 +542,5 @@ mod tests {
             "denials = sha256:abcd",
         ];
         assert_eq!(words.unwrap(), expected);
-    }
-
-    #[test]
-    fn bytes_that_are_more_than_a_command_have_no_words() {
-        let mut command = Command {
-            body: decode_action(&encode_action(Body::TaintAuthority(Default::default()))),
-            ..Command::default()
-        };
-        assert!(describe_action(&command.encode_to_vec()).is_some());
-        command.time_ms = 1;
-        assert!(describe_action(&command.encode_to_vec()).is_none());
-        assert!(describe_action(b"nonsense").is_none());
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use mintmark_proto::mintmark::audit::v1::{Change, ChangeList, FieldChange};
-use mintmark_state::changes::{
+use prost::Message as _;
+
+use crate::action::describe_action;
+use crate::changes::{
     LEADS_TO, LEADS_TO_TRUNCATED, PRIVILEGES, REACHED_BY, SECRETS, is_relation, values_after,
 };
-use mintmark_state::describe_action;
-use prost::Message as _;
 
 const UNSET: &str = "(none)";
 const PROVIDER_FIELDS: [&str; 2] = ["oidc.issuer", "oidc.client_id"];

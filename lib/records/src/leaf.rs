@@ -1,0 +1,30 @@
+//! The limits, decisions and subjects of audit leaves.
+
+use mintmark_proto::mintmark::raft::v1::RecordReport;
+use sha2::{Digest as _, Sha256};
+
+/// Longest canonical leaf.
+pub const LEAF_LENGTH_MAX: usize = 1_023;
+
+/// The `decision` value for an accepted action.
+pub const DECISION_ACCEPTED: &str = "accepted";
+
+/// The `decision` value for a denied action.
+pub const DECISION_DENIED: &str = "denied";
+
+/// Returns the commitment that replaces text that is secret or too long to store in a leaf.
+pub fn commitment(text: &str) -> String {
+    format!("sha256:{}", hex::encode(Sha256::digest(text.as_bytes())))
+}
+
+/// Returns the audit leaf subject for a join token.
+#[must_use]
+pub fn join_token_leaf_subject(hash: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(hash))
+}
+
+/// Returns the audit subject of a report, such as `report/soc2/HASH`.
+#[must_use]
+pub fn report_leaf_subject(report: &RecordReport) -> String {
+    format!("report/{}/{}", report.kind, hex::encode(&report.sha256))
+}
