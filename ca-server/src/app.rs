@@ -25,6 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use mintmark_api::cluster::removal;
 use mintmark_api::metrics::Metrics;
 use mintmark_audit::AuditLog;
@@ -91,15 +92,20 @@ impl Server {
     ///
     /// # Errors
     /// Returns an error if startup fails, in which case nothing is left running.
-    pub async fn start(host: Host, config: Config) -> Result<RunningServer, StartError> {
-        let tasks = Tasks::new();
-        match Box::pin(start(host, config, tasks.clone())).await {
-            Ok(server) => Ok(server),
-            Err(error) => {
-                tasks.shutdown(TASKS_GRACE).await;
-                Err(error)
+    pub fn start(
+        host: Host,
+        config: Config,
+    ) -> LocalBoxFuture<'static, Result<RunningServer, StartError>> {
+        Box::pin(async move {
+            let tasks = Tasks::new();
+            match Box::pin(start(host, config, tasks.clone())).await {
+                Ok(server) => Ok(server),
+                Err(error) => {
+                    tasks.shutdown(TASKS_GRACE).await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::LocalBoxFuture;
 use mintmark_backup::content::{self, BackupContentError, VerifiedBackup};
 use mintmark_backup::restore::denials::LostDenial;
 use mintmark_backup::restore::new_epoch::{FirstServer, NewEpoch, trust_domain_pin_of};
@@ -67,15 +68,17 @@ pub struct SurvivingServer {
 ///
 /// # Errors
 /// Fails if the directory does not contain a cluster, or if its data is unusable.
-pub async fn inspect_survivor(
-    host: &Host,
-    config: &Config,
-) -> Result<SurvivingServer, RestoreError> {
-    let (_, survivor) = read_survivor(host, config).await?;
-    Ok(SurvivingServer {
-        node_id: survivor.node_id,
-        pin: trust_domain_pin_of(&survivor.state)?,
-        state: survivor.state,
+pub fn inspect_survivor<'a>(
+    host: &'a Host,
+    config: &'a Config,
+) -> LocalBoxFuture<'a, Result<SurvivingServer, RestoreError>> {
+    Box::pin(async move {
+        let (_, survivor) = read_survivor(host, config).await?;
+        Ok(SurvivingServer {
+            node_id: survivor.node_id,
+            pin: trust_domain_pin_of(&survivor.state)?,
+            state: survivor.state,
+        })
     })
 }
 
@@ -129,7 +132,7 @@ pub async fn restore_from_backup<R: Read>(
     let mut input = open_backup()?;
     let append = async |first, part| Ok::<_, RestoreError>(leaves.append(first, part).await?);
     content::read_backup(&mut input, Some(&pin), append).await?;
-    Box::pin(finish(host, files, epoch, &paths, &leaves)).await
+    finish(host, files, epoch, &paths, &leaves).await
 }
 
 /// Makes a surviving server the sole member of its cluster. `lost_denials` lists the access that was revoked after the
@@ -137,17 +140,20 @@ pub async fn restore_from_backup<R: Read>(
 ///
 /// # Errors
 /// If a step fails. The server is then unchanged.
-pub async fn restore_from_survivor(
-    host: &Host,
-    config: &Config,
-    lost_denials: &[LostDenial],
-) -> Result<RestoreReport, RestoreError> {
-    let (files, survivor) = read_survivor(host, config).await?;
-    let keys = DataKeys::WrappedFor(survivor.node_id);
-    let epoch = begin_epoch(host, config, &files, survivor.state, keys, lost_denials, 0).await?;
-    let (paths, leaves) = create_stores(host, &files, &epoch)?;
-    salvage::copy_leaves(&survivor.leaves, &leaves).await?;
-    Box::pin(finish(host, files, epoch, &paths, &leaves)).await
+pub fn restore_from_survivor<'a>(
+    host: &'a Host,
+    config: &'a Config,
+    lost_denials: &'a [LostDenial],
+) -> LocalBoxFuture<'a, Result<RestoreReport, RestoreError>> {
+    Box::pin(async move {
+        let (files, survivor) = read_survivor(host, config).await?;
+        let keys = DataKeys::WrappedFor(survivor.node_id);
+        let epoch =
+            begin_epoch(host, config, &files, survivor.state, keys, lost_denials, 0).await?;
+        let (paths, leaves) = create_stores(host, &files, &epoch)?;
+        salvage::copy_leaves(&survivor.leaves, &leaves).await?;
+        finish(host, files, epoch, &paths, &leaves).await
+    })
 }
 
 /// A backup that belongs to the configured trust domain. It can only be constructed by [`check_trust_domain`].
@@ -186,56 +192,62 @@ enum DataKeys<'a> {
 }
 
 /// Starts the new epoch in memory, and generates this server's keys if it has none.
-async fn begin_epoch(
-    host: &Host,
-    config: &Config,
-    files: &IdentityFiles,
+fn begin_epoch<'a>(
+    host: &'a Host,
+    config: &'a Config,
+    files: &'a IdentityFiles,
     state: State,
-    data_keys: DataKeys<'_>,
-    lost_denials: &[LostDenial],
+    data_keys: DataKeys<'a>,
+    lost_denials: &'a [LostDenial],
     taken_epoch: u64,
-) -> Result<NewEpoch, RestoreError> {
-    let vault = crate::app::open_vault_offline(host, config).await?;
-    let peer_key = files.peer_key()?;
-    let listen = &config.listen;
-    let record = Server {
-        name: config.name.clone(),
-        incarnation: files.incarnation().to_vec(),
-        peer_address: listen
-            .advertise_peer
-            .as_ref()
-            .unwrap_or(&listen.peer)
-            .to_string(),
-        api_address: listen
-            .advertise_api
-            .as_ref()
-            .unwrap_or(&listen.api)
-            .to_string(),
-        peer_spki_sha256: peer_key.verified_csr().spki_sha256().to_vec(),
-        vault_public_key: vault.public_key().as_bytes().to_vec(),
-        issuing: true,
-        ..Server::default()
-    };
-    let keys = match data_keys {
-        DataKeys::InBackup(keys) => RestoredKeys::from_backup(vault, keys),
-        DataKeys::WrappedFor(node_id) => {
-            let wrapped: Vec<_> = state.wrapped_data_keys(node_id).cloned().collect();
-            RestoredKeys::from_survivor(vault, &state.cluster_id().unwrap_or_default(), &wrapped)
-        }
-    };
-    let first = FirstServer {
-        record,
-        peer_key: peer_key.verified_csr(),
-        keys: keys.map_err(NewEpochError::from)?,
-        is_survivor: files.membership().is_some(),
-    };
-    Ok(NewEpoch::begin(
-        host,
-        state,
-        lost_denials,
-        first,
-        taken_epoch,
-    )?)
+) -> LocalBoxFuture<'a, Result<NewEpoch, RestoreError>> {
+    Box::pin(async move {
+        let vault = crate::app::open_vault_offline(host, config).await?;
+        let peer_key = files.peer_key()?;
+        let listen = &config.listen;
+        let record = Server {
+            name: config.name.clone(),
+            incarnation: files.incarnation().to_vec(),
+            peer_address: listen
+                .advertise_peer
+                .as_ref()
+                .unwrap_or(&listen.peer)
+                .to_string(),
+            api_address: listen
+                .advertise_api
+                .as_ref()
+                .unwrap_or(&listen.api)
+                .to_string(),
+            peer_spki_sha256: peer_key.verified_csr().spki_sha256().to_vec(),
+            vault_public_key: vault.public_key().as_bytes().to_vec(),
+            issuing: true,
+            ..Server::default()
+        };
+        let keys = match data_keys {
+            DataKeys::InBackup(keys) => RestoredKeys::from_backup(vault, keys),
+            DataKeys::WrappedFor(node_id) => {
+                let wrapped: Vec<_> = state.wrapped_data_keys(node_id).cloned().collect();
+                RestoredKeys::from_survivor(
+                    vault,
+                    &state.cluster_id().unwrap_or_default(),
+                    &wrapped,
+                )
+            }
+        };
+        let first = FirstServer {
+            record,
+            peer_key: peer_key.verified_csr(),
+            keys: keys.map_err(NewEpochError::from)?,
+            is_survivor: files.membership().is_some(),
+        };
+        Ok(NewEpoch::begin(
+            host,
+            state,
+            lost_denials,
+            first,
+            taken_epoch,
+        )?)
+    })
 }
 
 /// Creates the new server's Raft directory and leaf store, removing the files of an interrupted attempt.
@@ -269,23 +281,25 @@ fn create_stores(
 }
 
 /// Writes the new epoch, and finally this server's membership.
-async fn finish(
-    host: &Host,
+fn finish<'a>(
+    host: &'a Host,
     mut files: IdentityFiles,
     epoch: NewEpoch,
-    paths: &StorePaths,
-    leaves: &LeafStore,
-) -> Result<RestoreReport, RestoreError> {
-    let (state, server) = (epoch.state(), epoch.server());
-    let key = state.trust_domain_key().map(|key| key.certificate.clone());
-    let membership = ClusterMembership::new(
-        server.node_id,
-        state.cluster_id().unwrap_or_default(),
-        &key.unwrap_or_default(),
-        &server.peer_certificate,
-        false,
-    );
-    let report = epoch.write_to_disk(host, paths, leaves).await?;
-    files.save_membership(membership)?;
-    Ok(report)
+    paths: &'a StorePaths,
+    leaves: &'a LeafStore,
+) -> LocalBoxFuture<'a, Result<RestoreReport, RestoreError>> {
+    Box::pin(async move {
+        let (state, server) = (epoch.state(), epoch.server());
+        let key = state.trust_domain_key().map(|key| key.certificate.clone());
+        let membership = ClusterMembership::new(
+            server.node_id,
+            state.cluster_id().unwrap_or_default(),
+            &key.unwrap_or_default(),
+            &server.peer_certificate,
+            false,
+        );
+        let report = epoch.write_to_disk(host, paths, leaves).await?;
+        files.save_membership(membership)?;
+        Ok(report)
+    })
 }

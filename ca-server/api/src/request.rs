@@ -21,6 +21,7 @@ pub mod unrecorded_agent_svid;
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_access::proposer::{ApprovalHeaders, Proposer};
 use mintmark_access::site_policy::PolicyEvaluator;
 use mintmark_access::{AccessDenied, Action, AgentCaller, Caller, CallerIdentity, Permit};
@@ -38,7 +39,8 @@ use mintmark_runtime::host::Host;
 use mintmark_signer::issuance::IssueError;
 use mintmark_signer::issuance::batch::LoadShedder as _;
 use mintmark_state::{State, newer_format_needed_message};
-use tonic::Request;
+use tonic::metadata::MetadataMap;
+use tonic::{Extensions, Request};
 
 use self::consistency::Consistency;
 use self::error::ApiError;
@@ -113,17 +115,26 @@ impl RequestGuard {
     ///
     /// # Errors
     /// Fails if policy denies the request, or the denial cannot be confirmed.
-    pub fn authorize<'a, T>(
-        &'a self,
+    pub fn authorize<T>(
+        &self,
         request: &Request<T>,
         action: Action,
-    ) -> impl Future<Output = Result<(Caller, Permit), ApiError>> + Send + use<'a, T> {
-        // Do not capture the request: a streaming body need not be `Sync`.
-        let info = request.extensions().get::<ConnectionInfo>().cloned();
-        let consistency = Consistency::requested_by(request.metadata());
-        let import = Import::from_metadata(request.metadata());
-        let approval = approval::approval_headers(request.metadata());
-        async move {
+    ) -> BoxFuture<'_, Result<(Caller, Permit), ApiError>> {
+        self.authorize_parts(request.metadata(), request.extensions(), action)
+    }
+
+    /// Not generic, so that it is compiled once and not for each method.
+    fn authorize_parts(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        action: Action,
+    ) -> BoxFuture<'_, Result<(Caller, Permit), ApiError>> {
+        let info = extensions.get::<ConnectionInfo>().cloned();
+        let consistency = Consistency::requested_by(metadata);
+        let import = Import::from_metadata(metadata);
+        let approval = approval::approval_headers(metadata);
+        Box::pin(async move {
             let (caller, permit) = self.permit_peer(info, action, consistency).await?;
             let permit = match import {
                 Some(import) => self
@@ -132,7 +143,7 @@ impl RequestGuard {
                 None => permit,
             };
             Ok((caller, permit.with_approval(approval)))
-        }
+        })
     }
 
     async fn permit_peer(
@@ -407,38 +418,41 @@ impl RequestGuard {
     ///
     /// # Errors
     /// Fails if the command is not committed, or if the state machine rejects the entire command.
-    pub async fn propose(
+    pub fn propose(
         &self,
         mut proposer: Proposer,
         body: command::Body,
         idempotency_key: Option<[u8; 16]>,
-    ) -> Result<AppliedProposal, ApiError> {
-        // Each command of a split batch has its own key, and becomes its own approval request.
-        proposer.approval.idempotency_key = idempotency_key.or(proposer.approval.idempotency_key);
-        let proposer = Box::pin(self.evaluate_site_policy(proposer, &body)).await?;
-        let actor = &proposer.actor;
-        let needs_approval = |state: &State| state.needs_approval(actor, &body);
-        // Most commands come from agents and never need approval, so avoid waiting for the state lock in that case.
-        let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
-            && actor.approved_request.is_empty();
-        let now = self.host.clock.now();
-        let is_misjudged = |state: &State| state.needs_guards_of_format_7(actor, &body, now);
-        if may_need_approval && self.consensus.read(is_misjudged) {
-            self.check_cluster_format(mintmark_state::FORMAT_GUARDS)?;
-        }
-        if may_need_approval && self.consensus.read(needs_approval) {
-            return Box::pin(self.propose_with_approval(proposer, body)).await;
-        }
-        let proposed = self
-            .consensus
-            .propose(body, proposer.actor, idempotency_key)
-            .await
-            .map_err(|error| match error {
-                ProposeError::Overloaded => self.admission.shed(1).into(),
-                error => ApiError::from(error),
-            })?;
-        check_accepted(&proposed.result)?;
-        Ok(proposed)
+    ) -> BoxFuture<'_, Result<AppliedProposal, ApiError>> {
+        Box::pin(async move {
+            // Each command of a split batch has its own key, and becomes its own approval request.
+            proposer.approval.idempotency_key =
+                idempotency_key.or(proposer.approval.idempotency_key);
+            let proposer = Box::pin(self.evaluate_site_policy(proposer, &body)).await?;
+            let actor = &proposer.actor;
+            let needs_approval = |state: &State| state.needs_approval(actor, &body);
+            // Most commands come from agents and never need approval, so avoid waiting for the state lock in that case.
+            let may_need_approval = matches!(actor.kind(), ActorKind::Admin | ActorKind::Operator)
+                && actor.approved_request.is_empty();
+            let now = self.host.clock.now();
+            let is_misjudged = |state: &State| state.needs_guards_of_format_7(actor, &body, now);
+            if may_need_approval && self.consensus.read(is_misjudged) {
+                self.check_cluster_format(mintmark_state::FORMAT_GUARDS)?;
+            }
+            if may_need_approval && self.consensus.read(needs_approval) {
+                return Box::pin(self.propose_with_approval(proposer, body)).await;
+            }
+            let proposed = self
+                .consensus
+                .propose(body, proposer.actor, idempotency_key)
+                .await
+                .map_err(|error| match error {
+                    ProposeError::Overloaded => self.admission.shed(1).into(),
+                    error => ApiError::from(error),
+                })?;
+            check_accepted(&proposed.result)?;
+            Ok(proposed)
+        })
     }
 
     /// Checks the cluster's format early, for handlers whose lookups would otherwise fail first with a misleading

@@ -26,6 +26,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_consensus::Consensus;
 use mintmark_consensus::store::StoreError;
 use mintmark_identity::clock::Timestamp;
@@ -61,31 +62,33 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if a store is unusable.
-    pub async fn start(
-        host: &Host,
+    pub fn start<'a>(
+        host: &'a Host,
         leaves: Arc<dyn CommittedLeaves>,
-        folder: &Path,
-        leaves_folder: &Path,
-        tasks: &Tasks,
-    ) -> Result<Self, StoreError> {
-        let hashes = HashStore::open_in(Arc::clone(&host.disk), folder).await?;
-        let keeper = HashRecorder::new(Arc::clone(&leaves), hashes.clone());
-        tasks.spawn("audit hashes", keeper.run(tasks.cancellation_token()));
-        let (search, keeper) = SearchIndex::open_in(
-            Arc::clone(&host.disk),
-            Arc::clone(&leaves),
-            folder,
-            LEAVES_PER_SEGMENT,
-        )
-        .await?;
-        tasks.spawn("audit search", keeper.run(tasks.cancellation_token()));
-        Ok(Self {
-            leaves,
-            hashes,
-            search,
-            delivery_progress: DeliveryProgress::default(),
-            sink_problems: SinkProblems::default(),
-            room: LogDiskUsage::new(Arc::clone(&host.disk), folder, leaves_folder),
+        folder: &'a Path,
+        leaves_folder: &'a Path,
+        tasks: &'a Tasks,
+    ) -> BoxFuture<'a, Result<Self, StoreError>> {
+        Box::pin(async move {
+            let hashes = HashStore::open_in(Arc::clone(&host.disk), folder).await?;
+            let keeper = HashRecorder::new(Arc::clone(&leaves), hashes.clone());
+            tasks.spawn("audit hashes", keeper.run(tasks.cancellation_token()));
+            let (search, keeper) = SearchIndex::open_in(
+                Arc::clone(&host.disk),
+                Arc::clone(&leaves),
+                folder,
+                LEAVES_PER_SEGMENT,
+            )
+            .await?;
+            tasks.spawn("audit search", keeper.run(tasks.cancellation_token()));
+            Ok(Self {
+                leaves,
+                hashes,
+                search,
+                delivery_progress: DeliveryProgress::default(),
+                sink_problems: SinkProblems::default(),
+                room: LogDiskUsage::new(Arc::clone(&host.disk), folder, leaves_folder),
+            })
         })
     }
 
@@ -164,24 +167,28 @@ impl AuditLog {
     }
 
     /// Returns the log's disk usage and growth rate on this server.
-    pub async fn growth(&self, now: Timestamp) -> LogGrowth {
-        let size = self.leaves.head().size;
-        self.room
-            .growth(&self.search, size, now.unix_millis())
-            .await
+    pub fn growth(&self, now: Timestamp) -> BoxFuture<'_, LogGrowth> {
+        Box::pin(async move {
+            let size = self.leaves.head().size;
+            self.room
+                .growth(&self.search, size, now.unix_millis())
+                .await
+        })
     }
 
     /// Measures the inputs to [`mintmark_events::forecast::time_until_full`] by reading a few hundred leaves. Returns
     /// `None` if any of those leaves are not yet available on this server.
-    pub async fn measure_growth(
+    pub fn measure_growth(
         &self,
         now: Timestamp,
         retention: Option<Duration>,
-    ) -> Option<AuditGrowth> {
-        let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
-        let (now_ms, erased) = (now.unix_millis(), self.room.erased_leaves());
-        let measured = growth::measure(&self.search, size, bytes, now_ms, retention, erased);
-        measured.await.ok()
+    ) -> BoxFuture<'_, Option<AuditGrowth>> {
+        Box::pin(async move {
+            let (size, bytes) = (self.leaves.head().size, self.disk_bytes());
+            let (now_ms, erased) = (now.unix_millis(), self.room.erased_leaves());
+            let measured = growth::measure(&self.search, size, bytes, now_ms, retention, erased);
+            measured.await.ok()
+        })
     }
 
     #[must_use]

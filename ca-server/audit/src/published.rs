@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mintmark_consensus::Consensus;
 use mintmark_proto::mintmark::state::v1::Checkpoint;
 use mintmark_state::State;
@@ -81,61 +82,69 @@ impl PublishedLog {
     ///
     /// # Errors
     /// See [`TileError`]. A bundle with erased leaves is only served to clients that understand their placeholders.
-    pub async fn tile(&self, id: TileId, client: LogClient) -> Result<Vec<u8>, TileError> {
-        let last = |state: &State| state.latest_checkpoint().map_or(0, |last| last.size);
-        let signed = self.consensus.read(last);
-        let (level, first, width) = id.node_range();
-        let end = u128::from(first).saturating_add(width.into()) << level;
-        let end = u64::try_from(end).ok().filter(|end| *end <= signed);
-        let end = end.ok_or(TileError::NotCheckpointed {
-            checkpoint_size: signed,
-        })?;
-        match id.level {
-            TileLevel::Hashes(level) => {
-                let hashes = self.audit.hashes();
-                let recorded = tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(end)).await;
-                recorded.map_err(|_| TileError::NotRecorded)?;
-                let read = hashes.tile(level, id.index, id.width).await;
-                read.map_err(|error| TileError::Unreadable(error.into()))
-            }
-            TileLevel::Entries => {
-                let leaves = self.leaves(first, end).await.map_err(|error| match error {
-                    LeavesError::NotFetchedYet(_) => TileError::NotRecorded,
-                    error => TileError::Unreadable(error.into()),
-                })?;
-                if client == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf)) {
-                    return Err(TileError::Erased);
+    pub fn tile(&self, id: TileId, client: LogClient) -> BoxFuture<'_, Result<Vec<u8>, TileError>> {
+        Box::pin(async move {
+            let last = |state: &State| state.latest_checkpoint().map_or(0, |last| last.size);
+            let signed = self.consensus.read(last);
+            let (level, first, width) = id.node_range();
+            let end = u128::from(first).saturating_add(width.into()) << level;
+            let end = u64::try_from(end).ok().filter(|end| *end <= signed);
+            let end = end.ok_or(TileError::NotCheckpointed {
+                checkpoint_size: signed,
+            })?;
+            match id.level {
+                TileLevel::Hashes(level) => {
+                    let hashes = self.audit.hashes();
+                    let recorded =
+                        tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(end)).await;
+                    recorded.map_err(|_| TileError::NotRecorded)?;
+                    let read = hashes.tile(level, id.index, id.width).await;
+                    read.map_err(|error| TileError::Unreadable(error.into()))
                 }
-                let encoded = encode_bundle(&leaves);
-                encoded
-                    .map_err(|error| TileError::Unreadable(LeavesError::Store(error.into()).into()))
+                TileLevel::Entries => {
+                    let leaves = self.leaves(first, end).await.map_err(|error| match error {
+                        LeavesError::NotFetchedYet(_) => TileError::NotRecorded,
+                        error => TileError::Unreadable(error.into()),
+                    })?;
+                    if client == LogClient::ThirdParty && leaves.iter().any(|leaf| is_erased(leaf))
+                    {
+                        return Err(TileError::Erased);
+                    }
+                    let encoded = encode_bundle(&leaves);
+                    encoded.map_err(|error| {
+                        TileError::Unreadable(LeavesError::Store(error.into()).into())
+                    })
+                }
             }
-        }
+        })
     }
 
     /// Builds an inclusion proof that can be verified offline with only the log's key.
     ///
     /// # Errors
     /// If no checkpoint covers the leaf, or the data is unavailable.
-    pub async fn prove_leaf(&self, index: u64) -> Result<OfflineProof, TileError> {
-        // Use the latest checkpoint, even if it has not been cosigned.
-        let last = |state: &State| state.latest_checkpoint().cloned();
-        let signed = self.consensus.read(last).filter(|last| index < last.size);
-        let signed = signed.ok_or(TileError::NotCheckpointed {
-            checkpoint_size: index,
-        })?;
-        let unreadable = |error: LeavesError| TileError::Unreadable(error.into());
-        let leaf = self.leaves(index, index.saturating_add(1)).await;
-        let leaf = leaf.map_err(unreadable)?.pop().unwrap_or_default();
-        let hashes = self.audit.hashes();
-        let recorded = tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(signed.size)).await;
-        recorded.map_err(|_| TileError::NotRecorded)?;
-        let inclusion = hashes.prove_inclusion(index, signed.size).await;
-        Ok(OfflineProof {
-            extra: leaf.to_vec(),
-            index,
-            hashes: inclusion.map_err(TileError::Unreadable)?.hashes,
-            checkpoint: signed.note,
+    pub fn prove_leaf(&self, index: u64) -> BoxFuture<'_, Result<OfflineProof, TileError>> {
+        Box::pin(async move {
+            // Use the latest checkpoint, even if it has not been cosigned.
+            let last = |state: &State| state.latest_checkpoint().cloned();
+            let signed = self.consensus.read(last).filter(|last| index < last.size);
+            let signed = signed.ok_or(TileError::NotCheckpointed {
+                checkpoint_size: index,
+            })?;
+            let unreadable = |error: LeavesError| TileError::Unreadable(error.into());
+            let leaf = self.leaves(index, index.saturating_add(1)).await;
+            let leaf = leaf.map_err(unreadable)?.pop().unwrap_or_default();
+            let hashes = self.audit.hashes();
+            let recorded =
+                tokio::time::timeout(HASH_WAIT_MAX, hashes.wait_for_size(signed.size)).await;
+            recorded.map_err(|_| TileError::NotRecorded)?;
+            let inclusion = hashes.prove_inclusion(index, signed.size).await;
+            Ok(OfflineProof {
+                extra: leaf.to_vec(),
+                index,
+                hashes: inclusion.map_err(TileError::Unreadable)?.hashes,
+                checkpoint: signed.note,
+            })
         })
     }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_audit::search::SearchIndex;
 use mintmark_runtime::disk::{Disk, MODE_DIRECTORY};
 use mintmark_runtime::error_text::describe_with_causes;
@@ -36,59 +37,61 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Creates backups until shutdown. The time of the last backup is derived from its file name, so the schedule persists
 /// across restarts.
-pub async fn run_scheduled_backups(
+pub fn run_scheduled_backups(
     source: BackupSource,
     audit_search: SearchIndex,
     job_failures: JobFailures,
     config: BackupConfig,
-) {
-    let disk = Arc::clone(&source.host.disk);
-    let mut schedule = PeriodicSchedule::new(
-        CHECK_INTERVAL,
-        LoopWaker::new(),
-        source.tasks.cancellation_token(),
-    );
-    let mut legacy = LegacyBackups::new(audit_search);
-    while schedule.next().await {
-        let node_id = source.consensus.node_id();
-        let Some(naming) = source
-            .consensus
-            .read(|state| BackupNames::for_server(state, node_id))
-        else {
-            continue;
-        };
-        let now = source.host.clock.now();
-        let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
-        let last = made.last().and_then(|name| naming.parse_time(name));
-        if last.is_some_and(|last| last <= now && now.since(last) < config.interval) {
-            continue;
-        }
-        let path = config.dir.join(naming.name_at(now));
-        match write_backup(&source, &config, &path).await {
-            Ok(()) => {
-                tracing::info!(path = %path.display(), "backup made");
-                job_failures.clear_failure(ServerJob::Backup);
-                let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
-                let old = made.len().saturating_sub(config.keep_count);
-                let old = made.into_iter().take(old);
-                remove_files(
-                    &*disk,
-                    &config.dir,
-                    old.chain(partial_files(&*disk, &config.dir, &naming)),
-                );
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let disk = Arc::clone(&source.host.disk);
+        let mut schedule = PeriodicSchedule::new(
+            CHECK_INTERVAL,
+            LoopWaker::new(),
+            source.tasks.cancellation_token(),
+        );
+        let mut legacy = LegacyBackups::new(audit_search);
+        while schedule.next().await {
+            let node_id = source.consensus.node_id();
+            let Some(naming) = source
+                .consensus
+                .read(|state| BackupNames::for_server(state, node_id))
+            else {
+                continue;
+            };
+            let now = source.host.clock.now();
+            let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
+            let last = made.last().and_then(|name| naming.parse_time(name));
+            if last.is_some_and(|last| last <= now && now.since(last) < config.interval) {
+                continue;
             }
-            Err(reason) => {
-                let path = path.display();
-                tracing::warn!(%path, reason, "scheduled backup failed; retrying in a minute");
-                let why = format!("{path}: {reason}");
-                job_failures.record_failure(ServerJob::Backup, why);
-                tokio::select! {
-                    () = tokio::time::sleep(RETRY_DELAY) => {}
-                    () = source.tasks.cancellation_token().cancelled_owned() => {}
+            let path = config.dir.join(naming.name_at(now));
+            match write_backup(&source, &config, &path).await {
+                Ok(()) => {
+                    tracing::info!(path = %path.display(), "backup made");
+                    job_failures.clear_failure(ServerJob::Backup);
+                    let made = list_backups(&*disk, &config.dir, &naming, &mut legacy).await;
+                    let old = made.len().saturating_sub(config.keep_count);
+                    let old = made.into_iter().take(old);
+                    remove_files(
+                        &*disk,
+                        &config.dir,
+                        old.chain(partial_files(&*disk, &config.dir, &naming)),
+                    );
+                }
+                Err(reason) => {
+                    let path = path.display();
+                    tracing::warn!(%path, reason, "scheduled backup failed; retrying in a minute");
+                    let why = format!("{path}: {reason}");
+                    job_failures.record_failure(ServerJob::Backup, why);
+                    tokio::select! {
+                        () = tokio::time::sleep(RETRY_DELAY) => {}
+                        () = source.tasks.cancellation_token().cancelled_owned() => {}
+                    }
                 }
             }
         }
-    }
+    })
 }
 
 async fn write_backup(

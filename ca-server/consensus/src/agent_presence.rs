@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mintmark_proto::header::AGENTS_PER_QUERY_MAX;
 use mintmark_proto::mintmark::cluster::v1::AgentSight;
 use mintmark_proto::mintmark::raft::v1 as pb;
@@ -54,30 +54,32 @@ impl AgentPresenceCollector {
     }
 
     /// Returns the last-seen information from all members, along with the members that did not respond.
-    pub async fn collect_from_members(
-        &self,
-        agents: &[String],
-    ) -> (Vec<AgentSight>, BTreeSet<NodeId>) {
-        let (own, status) = (
-            self.peers.sessions().own_instance().node_id,
-            self.status.get(),
-        );
-        let others = status.members.keys().filter(|node| **node != own);
-        let asked = others.filter_map(|node| status.remote_member(*node));
-        let asked = asked.map(|member| async move {
-            let answer = self.ask(&member, agents).await;
-            (member.node, answer)
-        });
-        let (mut sights, mut silent) = (self.local_presence(agents), BTreeSet::new());
-        for (node, answer) in join_all(asked).await {
-            match answer {
-                Some(seen) => sights.extend(seen.into_iter().take(AGENTS_PER_QUERY_MAX)),
-                None => {
-                    silent.insert(node);
+    pub fn collect_from_members<'a>(
+        &'a self,
+        agents: &'a [String],
+    ) -> BoxFuture<'a, (Vec<AgentSight>, BTreeSet<NodeId>)> {
+        Box::pin(async move {
+            let (own, status) = (
+                self.peers.sessions().own_instance().node_id,
+                self.status.get(),
+            );
+            let others = status.members.keys().filter(|node| **node != own);
+            let asked = others.filter_map(|node| status.remote_member(*node));
+            let asked = asked.map(|member| async move {
+                let answer = self.ask(&member, agents).await;
+                (member.node, answer)
+            });
+            let (mut sights, mut silent) = (self.local_presence(agents), BTreeSet::new());
+            for (node, answer) in join_all(asked).await {
+                match answer {
+                    Some(seen) => sights.extend(seen.into_iter().take(AGENTS_PER_QUERY_MAX)),
+                    None => {
+                        silent.insert(node);
+                    }
                 }
             }
-        }
-        (sights, silent)
+            (sights, silent)
+        })
     }
 
     async fn ask(&self, member: &RemoteMember, agents: &[String]) -> Option<Vec<AgentSight>> {

@@ -2,6 +2,9 @@
 //!
 //! Reads return only locally applied state. If consensus stops permanently, [`Consensus::wait_for_failure`] returns the
 //! cause.
+//!
+//! [`Consensus`] is generic, so every crate that calls a method compiles it again. The methods therefore delegate to
+//! non-generic functions that return boxed futures.
 
 mod error;
 mod start;
@@ -42,6 +45,7 @@ use super::leaf_retention::LeafRetentionTracker;
 use super::links::LinkStatistics;
 use super::log_store::LogStore;
 use super::lost_leaves::LeafHashes;
+use super::member_addresses::RemoteMember;
 use super::member_health::MemberHealth;
 use super::membership::{MembershipChange, MembershipChanges, MembershipError};
 use super::peers::{MESSAGE_LEN_MAX, PeerClients};
@@ -223,19 +227,7 @@ impl<S: ReplicatedState> Consensus<S> {
             }
             return inner.reads.confirm().await.ok();
         }
-        let asked = inner.peers.call(
-            &leader,
-            inner.config.read_timeout,
-            || pb::ReadIndexRequest {},
-            |mut client, request| async move { client.read_index(request).await },
-        );
-        match asked.await {
-            Ok(answer) => Some(answer.index),
-            Err(error) => {
-                tracing::debug!(%error, "the leader did not confirm a read index");
-                None
-            }
-        }
+        request_read_index(&inner.peers, leader, inner.config.read_timeout).await
     }
 
     /// An upper bound on how far this server's state is behind the cluster's. `None` if no quorum is known to have
@@ -549,10 +541,7 @@ impl<S: ReplicatedState> Consensus<S> {
             snapshot_lock: tokio::sync::Mutex::new(()),
             log_limiter: CallerLogLimiter::default(),
         };
-        let server = PeerServer::new(service)
-            .max_decoding_message_size(MESSAGE_LEN_MAX)
-            .max_encoding_message_size(MESSAGE_LEN_MAX);
-        Routes::new(server)
+        routes_of(service)
     }
 
     /// Serves the peer port until draining starts.
@@ -622,4 +611,33 @@ impl<S: ReplicatedState> Consensus<S> {
             tracing::warn!(%error, "cannot write the end of the Raft log");
         }
     }
+}
+
+fn request_read_index(
+    peers: &PeerClients,
+    leader: RemoteMember,
+    timeout: Duration,
+) -> BoxFuture<'_, Option<u64>> {
+    Box::pin(async move {
+        let asked = peers.call(
+            &leader,
+            timeout,
+            || pb::ReadIndexRequest {},
+            |mut client, request| async move { client.read_index(request).await },
+        );
+        match asked.await {
+            Ok(answer) => Some(answer.index),
+            Err(error) => {
+                tracing::debug!(%error, "the leader did not confirm a read index");
+                None
+            }
+        }
+    })
+}
+
+fn routes_of(service: PeerService) -> Routes {
+    let server = PeerServer::new(service)
+        .max_decoding_message_size(MESSAGE_LEN_MAX)
+        .max_encoding_message_size(MESSAGE_LEN_MAX);
+    Routes::new(server)
 }

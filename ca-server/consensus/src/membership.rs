@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mintmark_proto::mintmark::raft::v1 as pb;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
@@ -110,14 +110,16 @@ impl MembershipChanges {
     ///
     /// # Errors
     /// See [`MembershipError`].
-    pub async fn change(&self, change: MembershipChange) -> Result<(), MembershipError> {
-        let leader = tokio::time::timeout(CHANGE_TIMEOUT, self.status.wait_for_leader()).await;
-        let (leader, _term) = leader.map_err(|_| MembershipError::NoLeader)?;
-        if leader.node == self.own_node_id {
-            self.change_as_leader(change).await
-        } else {
-            self.forward(&leader, &change).await
-        }
+    pub fn change(&self, change: MembershipChange) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let leader = tokio::time::timeout(CHANGE_TIMEOUT, self.status.wait_for_leader()).await;
+            let (leader, _term) = leader.map_err(|_| MembershipError::NoLeader)?;
+            if leader.node == self.own_node_id {
+                self.change_as_leader(change).await
+            } else {
+                self.forward(&leader, &change).await
+            }
+        })
     }
 
     /// Applies the change if this member is the leader.
@@ -199,15 +201,20 @@ impl MembershipChanges {
     }
 
     /// Probes `members` and returns those that do not respond.
-    pub async fn unreachable_among(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let others = members
-            .iter()
-            .copied()
-            .filter(|node| *node != self.own_node_id);
-        let asked = others.map(|node| async move { (node, self.ask(node).await.is_some()) });
-        let answers = join_all(asked).await.into_iter();
-        let silent = answers.filter(|(_, is_there)| !is_there);
-        silent.map(|(node, _)| node).collect()
+    pub fn unreachable_among<'a>(
+        &'a self,
+        members: &'a BTreeSet<NodeId>,
+    ) -> BoxFuture<'a, BTreeSet<NodeId>> {
+        Box::pin(async move {
+            let others = members
+                .iter()
+                .copied()
+                .filter(|node| *node != self.own_node_id);
+            let asked = others.map(|node| async move { (node, self.ask(node).await.is_some()) });
+            let answers = join_all(asked).await.into_iter();
+            let silent = answers.filter(|(_, is_there)| !is_there);
+            silent.map(|(node, _)| node).collect()
+        })
     }
 
     /// Queries a member's status.

@@ -15,6 +15,7 @@ mod format_gate;
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_state::StatePosition;
 use prost::Message;
@@ -160,47 +161,49 @@ impl Proposer {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(
+    pub fn propose(
         &self,
         body: pb::command::Body,
         actor: pb::Actor,
         idempotency_key: Option<[u8; 16]>,
-    ) -> Result<AppliedProposal, ProposeError> {
-        // Do not reject the command just because our clock has not been checked yet, since the leader timestamps it
-        // with its own clock.
-        if let Some(skew) = self.clocks.check().skew() {
-            return Err(ProposeError::ClockSkew(skew));
-        }
-        if self.diverged.borrow().is_some() {
-            return Err(ProposeError::Stopped);
-        }
-        let mut waiting = self.command_waiters.register();
-        let command = pb::Command {
-            version: COMMAND_VERSION,
-            time_ms: 0,
-            actor: Some(actor),
-            idempotency_key: idempotency_key.map(Vec::from).unwrap_or_default(),
-            proposer: self.own,
-            ticket: waiting.command_id().to_vec(),
-            term: 0,
-            body: Some(body),
-        };
-        if command.encoded_len() > COMMAND_LEN_MAX {
-            return Err(ProposeError::TooLarge);
-        }
-        let deadline = self.deadline();
-        let mut attempt = ProposeAttempt {
-            proposer: self,
-            command,
-            deadline,
-            snapshots_installed: self.progress.borrow().snapshots_installed,
-            may_be_accepted: false,
-        };
-        match tokio::time::timeout_at(deadline, attempt.drive(&mut waiting)).await {
-            Ok(outcome) => outcome,
-            Err(_) if attempt.may_be_accepted => Err(ProposeError::OutcomeUnknown),
-            Err(_) => Err(ProposeError::NoLeader),
-        }
+    ) -> BoxFuture<'_, Result<AppliedProposal, ProposeError>> {
+        Box::pin(async move {
+            // Do not reject the command just because our clock has not been checked yet, since the leader timestamps it
+            // with its own clock.
+            if let Some(skew) = self.clocks.check().skew() {
+                return Err(ProposeError::ClockSkew(skew));
+            }
+            if self.diverged.borrow().is_some() {
+                return Err(ProposeError::Stopped);
+            }
+            let mut waiting = self.command_waiters.register();
+            let command = pb::Command {
+                version: COMMAND_VERSION,
+                time_ms: 0,
+                actor: Some(actor),
+                idempotency_key: idempotency_key.map(Vec::from).unwrap_or_default(),
+                proposer: self.own,
+                ticket: waiting.command_id().to_vec(),
+                term: 0,
+                body: Some(body),
+            };
+            if command.encoded_len() > COMMAND_LEN_MAX {
+                return Err(ProposeError::TooLarge);
+            }
+            let deadline = self.deadline();
+            let mut attempt = ProposeAttempt {
+                proposer: self,
+                command,
+                deadline,
+                snapshots_installed: self.progress.borrow().snapshots_installed,
+                may_be_accepted: false,
+            };
+            match tokio::time::timeout_at(deadline, attempt.drive(&mut waiting)).await {
+                Ok(outcome) => outcome,
+                Err(_) if attempt.may_be_accepted => Err(ProposeError::OutcomeUnknown),
+                Err(_) => Err(ProposeError::NoLeader),
+            }
+        })
     }
 
     fn deadline(&self) -> Instant {

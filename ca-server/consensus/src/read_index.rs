@@ -3,6 +3,7 @@
 //! Every entry acknowledged before the request is at or below the returned index. openraft uses the later of the last
 //! known committed entry and the first entry of its own term (Raft dissertation, §6.4).
 
+use futures_util::future::BoxFuture;
 use openraft::BasicNode;
 use openraft::error::CheckIsLeaderError;
 
@@ -24,8 +25,12 @@ impl ReadIndex {
     ///
     /// # Errors
     /// Fails if this member is not the leader or no quorum responds.
-    pub async fn confirm(&self) -> Result<u64, RaftError<CheckIsLeaderError<NodeId, BasicNode>>> {
-        let (read, _applied) = self.raft.get_read_log_id().await?;
-        Ok(read.map_or(0, |id| id.index))
+    pub fn confirm(
+        &self,
+    ) -> BoxFuture<'_, Result<u64, RaftError<CheckIsLeaderError<NodeId, BasicNode>>>> {
+        Box::pin(async move {
+            let (read, _applied) = self.raft.get_read_log_id().await?;
+            Ok(read.map_or(0, |id| id.index))
+        })
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The member must be stopped. Its stored data remains logically unchanged.
 
+use futures_util::future::BoxFuture;
 use mintmark_runtime::Host;
 use mintmark_runtime::disk::DiskLock;
 use mintmark_state::State;
@@ -29,36 +30,41 @@ pub struct SalvagedMember {
 ///
 /// # Errors
 /// Fails if the stores are unusable.
-pub async fn salvage_member(host: &Host, config: &RaftConfig) -> Result<SalvagedMember, OpenError> {
-    let stores = open_stores(host, config).await?;
-    let marks = VoterTrackers::new(config, &host.clock).digests;
-    let waiters = CommandWaiters::new(&*host.entropy);
-    let mut machine: StateMachine<State> =
-        StateMachine::open(stores.checkpoints, stores.leaves, waiters, marks).await?;
-    let mut log = stores.log;
-    let broken = |error: &dyn std::fmt::Display| OpenError::Consensus(error.to_string());
-    let end = log.get_log_state().await.map_err(|error| broken(&error))?;
-    let end = end
-        .last_log_id
-        .map_or(0, |last| last.index.saturating_add(1));
-    loop {
-        let applied = machine.watch_progress().borrow().applied;
-        let next = applied.map_or(0, |applied| applied.index.saturating_add(1));
-        if next >= end {
-            break;
+pub fn salvage_member<'a>(
+    host: &'a Host,
+    config: &'a RaftConfig,
+) -> BoxFuture<'a, Result<SalvagedMember, OpenError>> {
+    Box::pin(async move {
+        let stores = open_stores(host, config).await?;
+        let marks = VoterTrackers::new(config, &host.clock).digests;
+        let waiters = CommandWaiters::new(&*host.entropy);
+        let mut machine: StateMachine<State> =
+            StateMachine::open(stores.checkpoints, stores.leaves, waiters, marks).await?;
+        let mut log = stores.log;
+        let broken = |error: &dyn std::fmt::Display| OpenError::Consensus(error.to_string());
+        let end = log.get_log_state().await.map_err(|error| broken(&error))?;
+        let end = end
+            .last_log_id
+            .map_or(0, |last| last.index.saturating_add(1));
+        loop {
+            let applied = machine.watch_progress().borrow().applied;
+            let next = applied.map_or(0, |applied| applied.index.saturating_add(1));
+            if next >= end {
+                break;
+            }
+            let entries = log.limited_get_log_entries(next, end).await;
+            let entries = entries.map_err(|error| broken(&error))?;
+            if entries.is_empty() {
+                break;
+            }
+            let done = machine.apply(entries).await;
+            done.map_err(|error| broken(&error))?;
         }
-        let entries = log.limited_get_log_entries(next, end).await;
-        let entries = entries.map_err(|error| broken(&error))?;
-        if entries.is_empty() {
-            break;
-        }
-        let done = machine.apply(entries).await;
-        done.map_err(|error| broken(&error))?;
-    }
-    Ok(SalvagedMember {
-        node_id: config.node_id,
-        state: machine.read(State::clone),
-        leaves: machine.leaves().clone(),
-        _lock: stores.lock,
+        Ok(SalvagedMember {
+            node_id: config.node_id,
+            state: machine.read(State::clone),
+            leaves: machine.leaves().clone(),
+            _lock: stores.lock,
+        })
     })
 }

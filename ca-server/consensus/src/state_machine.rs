@@ -6,7 +6,9 @@
 //! - A command that panics stops the server and reports the entry's ID.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+};
 
 use bytes::Bytes;
 use mintmark_proto::mintmark::raft::v1 as pb;
@@ -232,13 +234,17 @@ impl<S: ReplicatedState> StateMachine<S> {
     }
 
     fn with_core<R>(&self, work: impl FnOnce(&MachineState<S>) -> R) -> R {
+        work(&self.lock_for_reading())
+    }
+
+    /// Separate from [`Self::with_core`], which is compiled again for each of several hundred readers.
+    fn lock_for_reading(&self) -> RwLockReadGuard<'_, MachineState<S>> {
         let core = self.0.core.try_read().ok();
-        let core = core.unwrap_or_else(|| {
+        core.unwrap_or_else(|| {
             without_blocking_priority_tasks(|| {
                 self.0.core.read().unwrap_or_else(PoisonError::into_inner)
             })
-        });
-        work(&core)
+        })
     }
 
     /// The standard library's lock blocks new readers while a writer is waiting, so this call waits only for current

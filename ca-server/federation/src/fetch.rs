@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{Response, header};
 use mintmark_identity::bundle::document::{DocumentError, SkippedKey};
 use mintmark_identity::bundle::{Bundle, BundleSet};
@@ -112,35 +113,37 @@ impl BundleFetcher {
     ///
     /// # Errors
     /// See [`FetchError`].
-    pub async fn fetch(
-        &self,
-        trust_domain: &TrustDomain,
-        endpoint: &BundleEndpoint,
+    pub fn fetch<'a>(
+        &'a self,
+        trust_domain: &'a TrustDomain,
+        endpoint: &'a BundleEndpoint,
         endpoint_trust_bundle: Option<Arc<Bundle>>,
-    ) -> Result<FetchedBundle, FetchError> {
-        let trust = self.trust(endpoint, endpoint_trust_bundle)?;
-        let mut url = endpoint.url.clone();
-        let mut redirects = Vec::new();
-        loop {
-            let answer = self.ask(endpoint, &url, &trust).await?;
-            let Some(location) = location(&answer) else {
-                let (bundle, skipped) = read_bundle(trust_domain, &url, &answer)?;
-                return Ok(FetchedBundle {
-                    bundle,
-                    skipped_keys: describe_skipped_keys(&skipped),
-                    redirects,
-                });
-            };
-            if !self.settings.allows_redirects {
-                return Err(FetchError::RedirectForbidden(url));
+    ) -> BoxFuture<'a, Result<FetchedBundle, FetchError>> {
+        Box::pin(async move {
+            let trust = self.trust(endpoint, endpoint_trust_bundle)?;
+            let mut url = endpoint.url.clone();
+            let mut redirects = Vec::new();
+            loop {
+                let answer = self.ask(endpoint, &url, &trust).await?;
+                let Some(location) = location(&answer) else {
+                    let (bundle, skipped) = read_bundle(trust_domain, &url, &answer)?;
+                    return Ok(FetchedBundle {
+                        bundle,
+                        skipped_keys: describe_skipped_keys(&skipped),
+                        redirects,
+                    });
+                };
+                if !self.settings.allows_redirects {
+                    return Err(FetchError::RedirectForbidden(url));
+                }
+                if redirects.len() >= REDIRECTS_MAX {
+                    return Err(FetchError::TooManyRedirects(endpoint.url.clone()));
+                }
+                let next = url.resolve_redirect(location);
+                url = next.map_err(|source| FetchError::Redirect { url, source })?;
+                redirects.push(url.clone());
             }
-            if redirects.len() >= REDIRECTS_MAX {
-                return Err(FetchError::TooManyRedirects(endpoint.url.clone()));
-            }
-            let next = url.resolve_redirect(location);
-            url = next.map_err(|source| FetchError::Redirect { url, source })?;
-            redirects.push(url.clone());
-        }
+        })
     }
 
     fn trust(

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use mintmark_consensus::{Consensus, RaftRole};
 use mintmark_identity::bundle::{Bundle, BundleSet};
 use mintmark_identity::clock::Timestamp;
@@ -110,27 +111,32 @@ impl BundleRefresher {
     ///
     /// # Errors
     /// See [`RefreshError`]. The cluster records the error until a fetch succeeds.
-    pub async fn refresh(&self, trust_domain: &TrustDomain) -> Result<(), RefreshError> {
-        let target = |state: &State| FetchTarget::from_state(state, trust_domain);
-        let target = self.consensus.read(target);
-        let target = target.ok_or_else(|| RefreshError::NoEndpoint(trust_domain.clone()))?;
-        let fetched = self
-            .fetcher
-            .fetch(
-                trust_domain,
-                &target.endpoint,
-                target.endpoint_trust_bundle.clone(),
-            )
-            .await;
-        let outcome = match fetched {
-            Ok(fetched) => self.take(&target, &fetched).await,
-            Err(error) => Err(error.into()),
-        };
-        if let Err(error) = &outcome {
-            self.record_problem(&target, describe_with_causes(error))
+    pub fn refresh<'a>(
+        &'a self,
+        trust_domain: &'a TrustDomain,
+    ) -> BoxFuture<'a, Result<(), RefreshError>> {
+        Box::pin(async move {
+            let target = |state: &State| FetchTarget::from_state(state, trust_domain);
+            let target = self.consensus.read(target);
+            let target = target.ok_or_else(|| RefreshError::NoEndpoint(trust_domain.clone()))?;
+            let fetched = self
+                .fetcher
+                .fetch(
+                    trust_domain,
+                    &target.endpoint,
+                    target.endpoint_trust_bundle.clone(),
+                )
                 .await;
-        }
-        outcome
+            let outcome = match fetched {
+                Ok(fetched) => self.take(&target, &fetched).await,
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = &outcome {
+                self.record_problem(&target, describe_with_causes(error))
+                    .await;
+            }
+            outcome
+        })
     }
 
     async fn take(

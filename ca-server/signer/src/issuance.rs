@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::vault::keyring::{Keyring, KeyringError, SealedRecord, authority_record_name};
+use futures_util::future::BoxFuture;
 use mintmark_consensus::{ClockOffset, Consensus};
 use mintmark_identity::bundle::BundleSet;
 use mintmark_identity::clock::Timestamp;
@@ -163,35 +164,39 @@ impl SvidIssuer {
 
     /// Issues X.509-SVIDs, returning one result per request, in order. `slot` is released once the intents have been
     /// proposed.
-    pub async fn issue_x509(
-        &self,
+    pub fn issue_x509<'a>(
+        &'a self,
         permit: Permit,
-        requests: &[X509Request],
+        requests: &'a [X509Request],
         slot: Option<WorkSlot>,
-    ) -> Vec<Result<SignedX509, IssueError>> {
-        let actor = command_actor(&permit);
-        let prepare = |index: usize| {
-            let request = requests.get(index).ok_or(IssueError::NotReady)?;
-            self.prepare_x509(request)
-        };
-        self.issue(requests.len(), actor, slot, prepare, sign_x509)
-            .await
+    ) -> BoxFuture<'a, Vec<Result<SignedX509, IssueError>>> {
+        Box::pin(async move {
+            let actor = command_actor(&permit);
+            let prepare = |index: usize| {
+                let request = requests.get(index).ok_or(IssueError::NotReady)?;
+                self.prepare_x509(request)
+            };
+            self.issue(requests.len(), actor, slot, prepare, sign_x509)
+                .await
+        })
     }
 
     /// Issues JWT-SVIDs, returning one result per request, in order.
-    pub async fn issue_jwt(
-        &self,
+    pub fn issue_jwt<'a>(
+        &'a self,
         permit: Permit,
-        requests: &[JwtRequest],
+        requests: &'a [JwtRequest],
         slot: Option<WorkSlot>,
-    ) -> Vec<Result<SignedJwt, IssueError>> {
-        let actor = command_actor(&permit);
-        let prepare = |index: usize| {
-            let request = requests.get(index).ok_or(IssueError::NotReady)?;
-            self.prepare_jwt(request)
-        };
-        self.issue(requests.len(), actor, slot, prepare, sign_jwt)
-            .await
+    ) -> BoxFuture<'a, Vec<Result<SignedJwt, IssueError>>> {
+        Box::pin(async move {
+            let actor = command_actor(&permit);
+            let prepare = |index: usize| {
+                let request = requests.get(index).ok_or(IssueError::NotReady)?;
+                self.prepare_jwt(request)
+            };
+            self.issue(requests.len(), actor, slot, prepare, sign_jwt)
+                .await
+        })
     }
 
     /// Issues one X.509-SVID.
@@ -212,70 +217,78 @@ impl SvidIssuer {
     ///
     /// # Errors
     /// The whole exchange fails if any SVID is rejected.
-    pub async fn issue_for_token_exchange(
-        &self,
+    pub fn issue_for_token_exchange<'a>(
+        &'a self,
         permit: Permit,
-        certificate: &X509Request,
-        tokens: &[JwtRequest],
-    ) -> Result<(SignedX509, Vec<SignedJwt>), IssueError> {
-        let actor = command_actor(&permit);
-        let mut signed = Vec::new();
-        if !tokens.is_empty() {
-            let prepare = |index: usize| {
-                let request = tokens.get(index).ok_or(IssueError::NotReady)?;
-                self.prepare_jwt(request)
-            };
-            let issued = self.issue(tokens.len(), actor.clone(), None, prepare, sign_jwt);
-            signed = issued.await.into_iter().collect::<Result<_, _>>()?;
-        }
-        let prepare = |_| self.prepare_x509(certificate);
-        let mut outcomes = self.issue(1, actor, None, prepare, sign_x509).await;
-        let certificate = outcomes.pop().unwrap_or(Err(IssueError::NotReady))?;
-        Ok((certificate, signed))
+        certificate: &'a X509Request,
+        tokens: &'a [JwtRequest],
+    ) -> BoxFuture<'a, Result<(SignedX509, Vec<SignedJwt>), IssueError>> {
+        Box::pin(async move {
+            let actor = command_actor(&permit);
+            let mut signed = Vec::new();
+            if !tokens.is_empty() {
+                let prepare = |index: usize| {
+                    let request = tokens.get(index).ok_or(IssueError::NotReady)?;
+                    self.prepare_jwt(request)
+                };
+                let issued = self.issue(tokens.len(), actor.clone(), None, prepare, sign_jwt);
+                signed = issued.await.into_iter().collect::<Result<_, _>>()?;
+            }
+            let prepare = |_| self.prepare_x509(certificate);
+            let mut outcomes = self.issue(1, actor, None, prepare, sign_x509).await;
+            let certificate = outcomes.pop().unwrap_or(Err(IssueError::NotReady))?;
+            Ok((certificate, signed))
+        })
     }
 
     /// Issues this server's own API identity.
     ///
     /// # Errors
     /// See [`IssueError`].
-    pub async fn issue_server_svid(
-        &self,
+    pub fn issue_server_svid<'a>(
+        &'a self,
         csr: VerifiedCsr,
-        dns_names: &[String],
-    ) -> Result<SignedX509, IssueError> {
-        let subject = SvidSubject::Server {
-            node_id: self.keyring.node_id(),
-            dns_names: dns_names.to_vec(),
-        };
-        self.issue_as_server(subject, csr, None).await
+        dns_names: &'a [String],
+    ) -> BoxFuture<'a, Result<SignedX509, IssueError>> {
+        Box::pin(async move {
+            let subject = SvidSubject::Server {
+                node_id: self.keyring.node_id(),
+                dns_names: dns_names.to_vec(),
+            };
+            self.issue_as_server(subject, csr, None).await
+        })
     }
 
     /// Issues an SVID to a pod that this server has looked up in Kubernetes.
     ///
     /// # Errors
     /// Fails if no entry matches the pod, or for any other [`IssueError`].
-    pub async fn issue_pod_svid(
+    pub fn issue_pod_svid(
         &self,
         pod: ScheduledPod,
         ttl_max: Duration,
         csr: VerifiedCsr,
-    ) -> Result<SignedX509, IssueError> {
-        let subject = SvidSubject::Pod { pod, ttl_max };
-        self.issue_as_server(subject, csr, None).await
+    ) -> BoxFuture<'_, Result<SignedX509, IssueError>> {
+        Box::pin(async move {
+            let subject = SvidSubject::Pod { pod, ttl_max };
+            self.issue_as_server(subject, csr, None).await
+        })
     }
 
     /// Issues a pod's SVID to its mesh proxy. This server must have looked up the pod in Kubernetes.
     ///
     /// # Errors
     /// Fails if no entry assigns this identity to the pod, or with any other [`IssueError`].
-    pub async fn issue_proxied_svid(
+    pub fn issue_proxied_svid(
         &self,
         pod: ProxiedPod,
         csr: VerifiedCsr,
         slot: Option<WorkSlot>,
-    ) -> Result<SignedX509, IssueError> {
-        let subject = SvidSubject::ProxiedPod(Box::new(pod));
-        self.issue_as_server(subject, csr, slot).await
+    ) -> BoxFuture<'_, Result<SignedX509, IssueError>> {
+        Box::pin(async move {
+            let subject = SvidSubject::ProxiedPod(Box::new(pod));
+            self.issue_as_server(subject, csr, slot).await
+        })
     }
 
     async fn issue_as_server(

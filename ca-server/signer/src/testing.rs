@@ -87,7 +87,7 @@ impl TestSigner {
         let directory = Path::new("/data");
         host.disk.create_dir_all(directory, MODE_DIRECTORY).unwrap();
         let config = RaftConfig::new(1, ClusterId(CLUSTER_ID), "one:7000", "/data");
-        let opening = Box::pin(Consensus::open(&host, &config, Arc::new(NoPeers), &tasks));
+        let opening = Consensus::open(&host, &config, Arc::new(NoPeers), &tasks);
         let consensus: Consensus = opening.await.unwrap();
         consensus.bootstrap().await.unwrap();
         let vault = open_vault(&host, "one");

@@ -16,6 +16,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures_util::future::BoxFuture;
 use mintmark_identity::entropy::Entropy;
 use mintmark_identity::secret::SecretBytes;
 use mintmark_proto::mintmark::cluster::v1::KekHealth;
@@ -77,23 +78,26 @@ impl Vault {
     /// # Errors
     /// Returns the same errors as [`Self::open_or_create`]. Also fails if a key service fails while a new vault is
     /// being created.
-    pub async fn open(
-        host: &Host,
-        file: &Path,
+    pub fn open<'a>(
+        host: &'a Host,
+        file: &'a Path,
         settings: KekSettings,
-    ) -> Result<Self, OpenVaultError> {
-        let (disk, entropy) = (&*host.disk, &*host.entropy);
-        if settings.services.is_empty() || SealedKeyPair::read(disk, file)?.is_some() {
-            return Self::open_locally(disk, file, settings, entropy);
-        }
-        let pair = VaultKeyPair::generate().map_err(|_| KekError::Crypto)?;
-        let sealed = SealedKeyPair::seal_wrapped(file, &pair, &settings.services, entropy).await?;
-        sealed.write(disk)?;
-        let vault = Self::new(file, settings, sealed, Some(pair));
-        vault
-            .lock()
-            .reset_copy_health(host.clock.now().unix_millis());
-        Ok(vault)
+    ) -> BoxFuture<'a, Result<Self, OpenVaultError>> {
+        Box::pin(async move {
+            let (disk, entropy) = (&*host.disk, &*host.entropy);
+            if settings.services.is_empty() || SealedKeyPair::read(disk, file)?.is_some() {
+                return Self::open_locally(disk, file, settings, entropy);
+            }
+            let pair = VaultKeyPair::generate().map_err(|_| KekError::Crypto)?;
+            let sealed =
+                SealedKeyPair::seal_wrapped(file, &pair, &settings.services, entropy).await?;
+            sealed.write(disk)?;
+            let vault = Self::new(file, settings, sealed, Some(pair));
+            vault
+                .lock()
+                .reset_copy_health(host.clock.now().unix_millis());
+            Ok(vault)
+        })
     }
 
     /// Opens the vault on disk with a local KEK, or creates one.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use mintmark_runtime::error_text::describe_with_causes;
 use mintmark_runtime::host::Host;
 use mintmark_signer::authority::rotation::AuthorityRotation;
@@ -22,10 +23,15 @@ pub(super) async fn open_vault(host: &Host, config: &Config) -> Result<Vault, St
 ///
 /// # Errors
 /// Fails if the vault is unusable or no key service can unwrap its KEK.
-pub async fn open_vault_offline(host: &Host, config: &Config) -> Result<Vault, StartError> {
-    let vault = open_vault(host, config).await?;
-    vault.unseal_with_services().await?;
-    Ok(vault)
+pub fn open_vault_offline<'a>(
+    host: &'a Host,
+    config: &'a Config,
+) -> BoxFuture<'a, Result<Vault, StartError>> {
+    Box::pin(async move {
+        let vault = open_vault(host, config).await?;
+        vault.unseal_with_services().await?;
+        Ok(vault)
+    })
 }
 
 /// Runs the [`KekKeeper`]. Each migration rereads the configuration file.

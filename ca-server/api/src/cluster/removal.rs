@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mintmark_access::proposer::Proposer;
 use mintmark_consensus::{ClockState, Consensus, ProposeError};
 use mintmark_proto::mintmark::cluster::v1::RemoveServerRequest;
@@ -28,33 +29,35 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the cluster rejects the command or could not operate without this server.
-pub async fn remove_server(
-    guard: &RequestGuard,
+pub fn remove_server<'a>(
+    guard: &'a RequestGuard,
     proposer: Proposer,
-    request: &RemoveServerRequest,
+    request: &'a RemoveServerRequest,
     idempotency_key: Option<[u8; 16]>,
-) -> Result<bool, ApiError> {
-    let RemoveServerRequest {
-        node_id,
-        compromised,
-        ..
-    } = *request;
-    if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
-        return Err(ApiError::Refused {
-            kind: Refusal::Conflict,
-            detail: "none of the remaining servers is a voter".to_owned(),
-        });
-    }
-    check_quorum(guard, request).await?;
-    let body = RemoveServer {
-        node_id,
-        compromised,
-    };
-    let body = command::Body::RemoveServer(body);
-    guard.propose(proposer, body, idempotency_key).await?;
-    let left = wait_until_server_removed(&guard.consensus, node_id);
-    let timeout = guard.consensus.extend_timeout(REMOVAL_TIMEOUT);
-    Ok(tokio::time::timeout(timeout, left).await.is_ok())
+) -> BoxFuture<'a, Result<bool, ApiError>> {
+    Box::pin(async move {
+        let RemoveServerRequest {
+            node_id,
+            compromised,
+            ..
+        } = *request;
+        if is_voter(guard, node_id) && remaining_voters(guard, node_id).is_empty() {
+            return Err(ApiError::Refused {
+                kind: Refusal::Conflict,
+                detail: "none of the remaining servers is a voter".to_owned(),
+            });
+        }
+        check_quorum(guard, request).await?;
+        let body = RemoveServer {
+            node_id,
+            compromised,
+        };
+        let body = command::Body::RemoveServer(body);
+        guard.propose(proposer, body, idempotency_key).await?;
+        let left = wait_until_server_removed(&guard.consensus, node_id);
+        let timeout = guard.consensus.extend_timeout(REMOVAL_TIMEOUT);
+        Ok(tokio::time::timeout(timeout, left).await.is_ok())
+    })
 }
 
 fn is_voter(guard: &RequestGuard, node_id: u64) -> bool {

@@ -3,6 +3,7 @@
 use std::iter::from_fn;
 use std::ops::Range;
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mintmark_events::query::LeafQuery;
 use mintmark_governance::permitted_scopes::PermittedScopes;
@@ -48,9 +49,14 @@ impl SearchIndex {
     ///
     /// # Errors
     /// If the index is not ready, or cannot be read.
-    pub async fn count_issuances(&self, times_ms: &[i64]) -> Result<Vec<u64>, SearchError> {
-        let intervals = self.intervals(times_ms).await?;
-        self.visit_issuances(&intervals, None, |_| {}).await
+    pub fn count_issuances<'a>(
+        &'a self,
+        times_ms: &'a [i64],
+    ) -> BoxFuture<'a, Result<Vec<u64>, SearchError>> {
+        Box::pin(async move {
+            let intervals = self.intervals(times_ms).await?;
+            self.visit_issuances(&intervals, None, |_| {}).await
+        })
     }
 
     /// Reads the scopes' issuances between each pair of consecutive timestamps, or a uniform sample if there are too
@@ -59,47 +65,49 @@ impl SearchIndex {
     ///
     /// # Errors
     /// If the index is not ready, or the log cannot be read.
-    pub async fn sample_issuances(
-        &self,
-        scopes: &PermittedScopes,
-        times_ms: &[i64],
-    ) -> Result<Vec<IssuanceSample>, SearchError> {
-        let intervals = self.intervals(times_ms).await?;
-        let prefixes = scope_terms(scopes);
-        let prefixes = prefixes.as_deref();
-        let counts = self.visit_issuances(&intervals, prefixes, |_| {}).await?;
-        let threshold = match counts.iter().sum() {
-            ..=EXACT_MAX => u64::MAX,
-            total => u64::MAX / total * SAMPLE_SIZE,
-        };
-        let (mut chosen, mut hash) = (Vec::new(), 0_u64);
-        let choose = |indexes: &[u64]| {
-            for index in indexes {
-                // Fibonacci hashing spreads the sample evenly, and does not lock onto a periodic pattern as a stride
-                // would. It hashes the issuance's rank, because its index depends on the events of other scopes.
-                hash = hash.wrapping_add(0x9E37_79B9_7F4A_7C15);
-                chosen.extend((hash <= threshold).then_some(*index));
-            }
-        };
-        self.visit_issuances(&intervals, prefixes, choose).await?;
-        chosen.sort_unstable();
-        // Reading the gaps between sampled events would read most of the log.
-        let runs: Vec<CandidateRun> = match threshold {
-            u64::MAX => runs(chosen),
-            _ => chosen
-                .into_iter()
-                .flat_map(|index| runs(vec![index]))
-                .collect(),
-        };
-        let any = &LeafQuery::default();
-        let reads = stream::iter(runs).map(|run| self.fitting(run, any));
-        let read: Vec<FoundLeaf> = reads.buffered(READS_MAX).try_concat().await?;
-        let mut leaves = read.into_iter().map(|found| found.leaf).peekable();
-        let sample = |(events, total): (&Range<u64>, u64)| IssuanceSample {
-            issuances: from_fn(|| leaves.next_if(|leaf| leaf.index < events.end)).collect(),
-            total,
-        };
-        Ok(intervals.iter().zip(counts).map(sample).collect())
+    pub fn sample_issuances<'a>(
+        &'a self,
+        scopes: &'a PermittedScopes,
+        times_ms: &'a [i64],
+    ) -> BoxFuture<'a, Result<Vec<IssuanceSample>, SearchError>> {
+        Box::pin(async move {
+            let intervals = self.intervals(times_ms).await?;
+            let prefixes = scope_terms(scopes);
+            let prefixes = prefixes.as_deref();
+            let counts = self.visit_issuances(&intervals, prefixes, |_| {}).await?;
+            let threshold = match counts.iter().sum() {
+                ..=EXACT_MAX => u64::MAX,
+                total => u64::MAX / total * SAMPLE_SIZE,
+            };
+            let (mut chosen, mut hash) = (Vec::new(), 0_u64);
+            let choose = |indexes: &[u64]| {
+                for index in indexes {
+                    // Fibonacci hashing spreads the sample evenly, and does not lock onto a periodic pattern as a stride
+                    // would. It hashes the issuance's rank, because its index depends on the events of other scopes.
+                    hash = hash.wrapping_add(0x9E37_79B9_7F4A_7C15);
+                    chosen.extend((hash <= threshold).then_some(*index));
+                }
+            };
+            self.visit_issuances(&intervals, prefixes, choose).await?;
+            chosen.sort_unstable();
+            // Reading the gaps between sampled events would read most of the log.
+            let runs: Vec<CandidateRun> = match threshold {
+                u64::MAX => runs(chosen),
+                _ => chosen
+                    .into_iter()
+                    .flat_map(|index| runs(vec![index]))
+                    .collect(),
+            };
+            let any = &LeafQuery::default();
+            let reads = stream::iter(runs).map(|run| self.fitting(run, any));
+            let read: Vec<FoundLeaf> = reads.buffered(READS_MAX).try_concat().await?;
+            let mut leaves = read.into_iter().map(|found| found.leaf).peekable();
+            let sample = |(events, total): (&Range<u64>, u64)| IssuanceSample {
+                issuances: from_fn(|| leaves.next_if(|leaf| leaf.index < events.end)).collect(),
+                total,
+            };
+            Ok(intervals.iter().zip(counts).map(sample).collect())
+        })
     }
 
     /// Passes the indexes of the intervals' issuances to `visit` in batches, and returns their number per interval.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use mintmark_identity::entropy::{draw_bytes, draw_u64};
 use mintmark_runtime::Host;
 use mintmark_runtime::task::Tasks;
@@ -46,13 +47,26 @@ use crate::store::checkpoint::{HEAD_RECORD, STATE_FILE};
 use crate::type_config::{NodeId, Raft};
 use crate::waiters::CommandWaiters;
 
-impl<S: ReplicatedState> Consensus<S> {
+impl Consensus {
     /// Opens the stores and starts the member. A new member stays idle until it bootstraps a cluster or is added to
     /// one.
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub async fn open(
+    pub fn open<'a>(
+        host: &'a Host,
+        config: &'a RaftConfig,
+        auth: Arc<dyn PeerAuth>,
+        tasks: &'a Tasks,
+    ) -> BoxFuture<'a, Result<Self, OpenError>> {
+        // Boxed and not generic, so that openraft is compiled in this crate and not in each caller's.
+        Box::pin(Self::open_generic(host, config, auth, tasks))
+    }
+}
+
+impl<S: ReplicatedState> Consensus<S> {
+    /// [`Consensus::open`] for any type of state.
+    pub(crate) async fn open_generic(
         host: &Host,
         config: &RaftConfig,
         auth: Arc<dyn PeerAuth>,

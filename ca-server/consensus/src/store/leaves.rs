@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mintmark_proto::mintmark::raft::v1 as pb;
 use mintmark_runtime::disk::Disk;
 use mintmark_state::erased::{is_lost_leaf_placeholder, stored_hash};
@@ -341,19 +342,21 @@ impl LeafStore {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub async fn replace(&self, leaves: Vec<(u64, Bytes)>) -> Result<(), StoreError> {
-        {
-            let mut memory = self.memory();
-            for (index, left) in leaves {
-                let next = index.saturating_add(1);
-                let is_here = next <= memory.manifest.end
-                    && memory.manifest.first_unreadable(index, next).is_none();
-                if is_here {
-                    memory.waiting.insert(index, left);
+    pub fn replace(&self, leaves: Vec<(u64, Bytes)>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            {
+                let mut memory = self.memory();
+                for (index, left) in leaves {
+                    let next = index.saturating_add(1);
+                    let is_here = next <= memory.manifest.end
+                        && memory.manifest.first_unreadable(index, next).is_none();
+                    if is_here {
+                        memory.waiting.insert(index, left);
+                    }
                 }
             }
-        }
-        self.flush().await
+            self.flush().await
+        })
     }
 
     /// Makes all appended leaves durable.
@@ -398,14 +401,16 @@ impl LeafStore {
     ///
     /// # Errors
     /// Fails if part of the range is not available locally.
-    pub async fn read(
+    pub fn read(
         &self,
         start: u64,
         end: u64,
         bytes_max: usize,
-    ) -> Result<Vec<Bytes>, ReadLeavesError> {
-        let absent = |manifest: &Manifest| manifest.first_unreadable(start, end);
-        self.read_but(absent, start, end, bytes_max).await
+    ) -> BoxFuture<'_, Result<Vec<Bytes>, ReadLeavesError>> {
+        Box::pin(async move {
+            let absent = |manifest: &Manifest| manifest.first_unreadable(start, end);
+            self.read_but(absent, start, end, bytes_max).await
+        })
     }
 
     /// Like [`LeafStore::read`], but includes unverified leaves.

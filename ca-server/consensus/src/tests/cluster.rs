@@ -701,7 +701,7 @@ async fn the_folder_of_another_cluster_or_process_is_left_alone() {
     let before = cluster.disks[&1].files();
     let open = async |config: RaftConfig| {
         let auth = Arc::new(Strangers::default());
-        let opened = Consensus::<Names>::open(&host, &config, auth, &Tasks::new()).await;
+        let opened = Consensus::<Names>::open_generic(&host, &config, auth, &Tasks::new()).await;
         opened.map(|_| ()).unwrap_err()
     };
     let foreign = RaftConfig {

@@ -411,7 +411,7 @@ async fn start(disk: &SimDisk, seed: u64) -> Result<Member, OpenError> {
     };
     let tasks = Tasks::new();
     let auth = Arc::new(Strangers::default());
-    match Consensus::open(&host, &config, auth, &tasks).await {
+    match Consensus::open_generic(&host, &config, auth, &tasks).await {
         Ok(consensus) => Ok(Member { consensus, tasks }),
         Err(error) => {
             tasks.shutdown(Duration::ZERO).await;

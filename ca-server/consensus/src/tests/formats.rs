@@ -29,7 +29,7 @@ async fn the_leader_refuses_a_premature_command_that_an_older_follower_forwards(
     let follower = &cluster.nodes[&cluster.follower().await].consensus;
     let last_index = cluster.leader().consensus.last_log_index();
     let proposer = follower.unchecked_proposer();
-    let proposed = Box::pin(proposer.propose(add(NEEDS_FORMAT_2), admin(), None)).await;
+    let proposed = proposer.propose(add(NEEDS_FORMAT_2), admin(), None).await;
     let result = proposed.unwrap().result;
     assert_eq!(result.refusal(), pb::Refusal::Format);
     assert_eq!(result.detail, REFUSAL.to_string());

@@ -349,7 +349,7 @@ impl Cluster {
         let host = self.host(node);
         let tasks = Tasks::new();
         let auth = Arc::new(self.strangers.clone());
-        let consensus = Consensus::open(&host, &self.config(node), auth, &tasks).await?;
+        let consensus = Consensus::open_generic(&host, &self.config(node), auth, &tasks).await?;
         let at = Address::parse(&self.address(node)).unwrap();
         let listener = host.network.listen(&at).await.unwrap();
         let (trigger, watch) = drain();

@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::vault::keyring::{
     Keyring, KeyringError, RecordKind, SealedRecord, authority_record_name,
 };
+use futures_util::future::BoxFuture;
 use mintmark_consensus::{Consensus, ProposeError, RaftRole};
 use mintmark_identity::entropy::{Entropy, draw_u64};
 use mintmark_proto::mintmark::raft::v1::{
@@ -149,14 +150,16 @@ impl AuthorityRotation {
     ///
     /// # Errors
     /// If the vault is sealed, or the state machine rejects the command.
-    pub async fn prepare_authority(
+    pub fn prepare_authority(
         &self,
         kind: AuthorityKind,
         actor: Actor,
-    ) -> Result<String, RotationError> {
-        let id = self.0.prepare(kind, false, actor).await?;
-        self.run_now();
-        Ok(id)
+    ) -> BoxFuture<'_, Result<String, RotationError>> {
+        Box::pin(async move {
+            let id = self.0.prepare(kind, false, actor).await?;
+            self.run_now();
+            Ok(id)
+        })
     }
 
     async fn run(self, mut schedule: PeriodicSchedule) {
@@ -351,75 +354,78 @@ impl RotationJob {
         Ok(())
     }
 
-    pub async fn prepare(
+    pub fn prepare(
         &self,
         kind: AuthorityKind,
         cold_start: bool,
         actor: Actor,
-    ) -> Result<String, RotationError> {
-        let is_x509 = kind == AuthorityKind::X509;
-        let _call = match &self.upstream {
-            UpstreamSetting::Authority(_) if is_x509 => Some(self.upstream_call.lock().await),
-            _ => None,
-        };
-        let (trust_domain, settings) = self
-            .consensus
-            .read(|state| Some((state.trust_domain()?.clone(), state.settings()?.clone())))
-            .ok_or(RotationError::NotInitialized)?;
-        // Fail before generating keys if this server is sealed.
-        self.keyring.newest_data_key()?;
-        let (trust_domain, settings) = (&trust_domain, &settings);
-        let spec = NewAuthoritySpec {
-            trust_domain,
-            settings,
-            kind,
-            now: self.host.clock.now(),
-        };
-        let pending = |state: &State| pending_x509_authority(state).filter(|_| is_x509).cloned();
-        let pending = self.consensus.read(pending);
-        let is_foreign = |one: &&Authority| !one.offline && self.upstream.would_replace(one);
-        let abandoned = pending.as_ref().filter(is_foreign);
-        let made = match &self.upstream {
-            UpstreamSetting::Authority(upstream) if is_x509 => {
-                // Fail early. The state machine would also reject this, but only after the upstream had issued a real
-                // certificate.
-                if let (Some(pending), None) = (&pending, abandoned) {
-                    let detail = format!("authority {} is already prepared", pending.id);
-                    return Err(RotationError::Refused(detail));
+    ) -> BoxFuture<'_, Result<String, RotationError>> {
+        Box::pin(async move {
+            let is_x509 = kind == AuthorityKind::X509;
+            let _call = match &self.upstream {
+                UpstreamSetting::Authority(_) if is_x509 => Some(self.upstream_call.lock().await),
+                _ => None,
+            };
+            let (trust_domain, settings) = self
+                .consensus
+                .read(|state| Some((state.trust_domain()?.clone(), state.settings()?.clone())))
+                .ok_or(RotationError::NotInitialized)?;
+            // Fail before generating keys if this server is sealed.
+            self.keyring.newest_data_key()?;
+            let (trust_domain, settings) = (&trust_domain, &settings);
+            let spec = NewAuthoritySpec {
+                trust_domain,
+                settings,
+                kind,
+                now: self.host.clock.now(),
+            };
+            let pending =
+                |state: &State| pending_x509_authority(state).filter(|_| is_x509).cloned();
+            let pending = self.consensus.read(pending);
+            let is_foreign = |one: &&Authority| !one.offline && self.upstream.would_replace(one);
+            let abandoned = pending.as_ref().filter(is_foreign);
+            let made = match &self.upstream {
+                UpstreamSetting::Authority(upstream) if is_x509 => {
+                    // Fail early. The state machine would also reject this, but only after the upstream had issued a real
+                    // certificate.
+                    if let (Some(pending), None) = (&pending, abandoned) {
+                        let detail = format!("authority {} is already prepared", pending.id);
+                        return Err(RotationError::Refused(detail));
+                    }
+                    let made = create_intermediate_authority(&spec, &**upstream, &self.host).await;
+                    let name = upstream.name();
+                    made.map_err(|source| RotationError::Upstream { name, source })?
                 }
-                let made = create_intermediate_authority(&spec, &**upstream, &self.host).await;
-                let name = upstream.name();
-                made.map_err(|source| RotationError::Upstream { name, source })?
+                UpstreamSetting::Unset if is_x509 && self.has_upstream_chain() => {
+                    return Err(RotationError::UpstreamNotConfigured);
+                }
+                UpstreamSetting::Offline(_) if is_x509 && self.has_upstream_chain() => {
+                    return Err(RotationError::ImportNeeded);
+                }
+                _ => create_authority(&spec, self.host.entropy.as_ref())?,
+            };
+            // Retire the pending successor only after the new authority has been signed, so that the cluster keeps it if
+            // the new upstream is down.
+            if let Some(abandoned) = abandoned {
+                let authority_id = abandoned.id.clone();
+                let body = command::Body::RetireAuthority(RetireAuthority { authority_id });
+                self.propose(body, self.actor()).await?;
             }
-            UpstreamSetting::Unset if is_x509 && self.has_upstream_chain() => {
-                return Err(RotationError::UpstreamNotConfigured);
-            }
-            UpstreamSetting::Offline(_) if is_x509 && self.has_upstream_chain() => {
-                return Err(RotationError::ImportNeeded);
-            }
-            _ => create_authority(&spec, self.host.entropy.as_ref())?,
-        };
-        // Retire the pending successor only after the new authority has been signed, so that the cluster keeps it if
-        // the new upstream is down.
-        if let Some(abandoned) = abandoned {
-            let authority_id = abandoned.id.clone();
-            let body = command::Body::RetireAuthority(RetireAuthority { authority_id });
-            self.propose(body, self.actor()).await?;
-        }
-        let id = made.authority.id.clone();
-        // Reread the data key, since the upstream call may have taken a while.
-        let name = authority_record_name(&made.authority);
-        let key = self.keyring.seal(RecordKind::Authority, &name, &made.key)?;
-        let (authority, key) = (Some(made.authority), Some(key));
-        let body = PrepareAuthority {
-            authority,
-            key,
-            cold_start,
-        };
-        self.propose(command::Body::PrepareAuthority(body), actor)
-            .await?;
-        tracing::info!(authority_id = %id, kind = authority_kind_name(kind), cold_start, "authority prepared");
-        Ok(id)
+            let id = made.authority.id.clone();
+            // Reread the data key, since the upstream call may have taken a while.
+            let name = authority_record_name(&made.authority);
+            let key = self.keyring.seal(RecordKind::Authority, &name, &made.key)?;
+            let (authority, key) = (Some(made.authority), Some(key));
+            let body = PrepareAuthority {
+                authority,
+                key,
+                cold_start,
+            };
+            self.propose(command::Body::PrepareAuthority(body), actor)
+                .await?;
+            tracing::info!(authority_id = %id, kind = authority_kind_name(kind), cold_start, "authority prepared");
+            Ok(id)
+        })
     }
 
     /// Returns true if the newest X.509 authority was signed by an upstream CA.

@@ -477,7 +477,7 @@ async fn the_id_of_an_old_request_does_not_skip_the_policy() {
         let call = repeating(id, request_with_chain((), &grace.chain));
         let (_, permit) = guard.authorize(&call, Action::Elevate).await.unwrap();
         let body = put_grant(grant(5, &["oidc:group:new"], role, "/"));
-        let proposed = Box::pin(guard.propose(permit.proposer(), body, None)).await;
+        let proposed = guard.propose(permit.proposer(), body, None).await;
         Status::from(proposed.map(drop).unwrap_err())
     };
     let was_judged = |status: &Status| status.message().starts_with("MM-1375");
